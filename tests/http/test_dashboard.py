@@ -115,6 +115,25 @@ def test_the_topic_of_a_view_is_queried_as_that_view():
     look(test)
 
 
+def test_a_tiered_topic_shows_its_local_and_its_remote_size():
+    async def test(site, admin):
+        await site.engine.create_topic("local", partitions=1)
+        await site.engine.create_topic("tiered", partitions=1, local_retention="1s")
+        for topic in ("local", "tiered"):
+            await site.engine.publish_many(topic, [bytes(1_000)] * 50)
+        shown = await until(admin, "/topics?q=tiered", lambda body: _is_remote(body["topics"]), 300)
+        (tiered,) = shown["topics"]
+        (local,) = (await ask(admin, "/topics?q=local"))["topics"]
+        assert local["remote_bytes"] is None
+        assert min(local["bytes"], tiered["remote_bytes"]) > 50_000
+
+    look(test, has_remote_storage=True)
+
+
+def _is_remote(rows):
+    return any(row["remote_bytes"] and row["bytes"] < 1_000 for row in rows)
+
+
 def test_the_death_and_return_of_the_controller_show_within_two_seconds():
     async def test(site, admin):
         await site.engine.create_topic("orders", partitions=6)

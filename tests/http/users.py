@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import random
 from base64 import b64encode
 from contextlib import closing, suppress
 from typing import NamedTuple
@@ -25,6 +26,7 @@ from aegis_cluster.security.acl.model import (
 )
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.gateways import HTTP_PORT
+from aegis_cluster.testing.simulator.object_store import SimulatedStore
 from aegis_cluster.wire.messages.users import User
 
 EVERYTHING = [f"all {kind} *" for kind in ("topic", "group", "subject")] + ["all cluster"]
@@ -119,7 +121,7 @@ class GatewayCluster:
         return admin
 
 
-def visit(test, *, nodes=1, seed=1, **arguments):
+def visit(test, *, nodes=1, seed=1, has_remote_storage=False, **arguments):
     """Run `test(site)` on a simulated cluster whose doors ask for logins."""
 
     async def main():
@@ -129,7 +131,12 @@ def visit(test, *, nodes=1, seed=1, **arguments):
             await test(site)
 
     with simulated(seed, nodes=nodes) as world:
+        store = SimulatedStore(world.scheduler, random.Random(seed))
         for node in world.nodes:
+            if has_remote_storage:
+                node.kill()
+                node.remote_storage = store
+                node.start()
             door = node.gateways[-1]
             door._arguments = replace(
                 door._arguments, **{"users": True, "serves_data": True} | arguments

@@ -108,6 +108,14 @@ def test_a_node_accepts_its_settings_and_guards_its_listeners(values, tmp_path):
         assert asked["path"] == ("/ready?exclude=disk" if probe == "readinessProbe" else "/health")
 
 
+def test_each_node_gets_the_remote_storage_with_its_credentials(tmp_path):
+    objects = rendered("remoteStorage.place=s3://bucket/shop,remoteStorage.envSecret=aws")
+    assert node_of(objects, 2, tmp_path).remote_storage == "s3://bucket/shop"
+    (container,) = dict(pods_in(objects))["StatefulSet"]["spec"]["containers"]
+    assert container["envFrom"] == [{"secretRef": {"name": "aws"}}]
+    assert not node_of(rendered(), 2, tmp_path).remote_storage
+
+
 def test_each_pod_advertises_its_own_service(tmp_path):
     (service,) = [
         manifest

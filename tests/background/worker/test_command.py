@@ -211,6 +211,7 @@ def test_the_program_of_a_handler_ends_at_its_time_limit(shop, target):
         ("shop:jobs", 2, "there is no module shop"),
         ("app:mails", 2, "app has no mails"),
         ("app:number", 2, "gives 7, not a Worker"),
+        ("aegis_cluster.event:Projection", 2, "a function that returns its ProjectionRunner"),
         ("app:fails", 1, "KeyError: 'no such setting'"),
         ("app:nowhere", 1, "missing"),
     ],
