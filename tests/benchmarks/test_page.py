@@ -52,8 +52,8 @@ def test_a_run_with_fewer_systems_keeps_the_figures_of_the_others(run):
         return {"machine": run["scenarios"]["machine"], "turns": turns}
 
     rows = run | {"batches": result(ours=100, kafka=50, nats=10)}
-    for rate in (700, 900):
-        rows = page.with_result(rows, "batches", result(ours=rate, kafka=300))
+    for rates in ({"ours": 700, "compiled": 800}, {"ours": 900}):
+        rows = page.with_result(rows, "batches", result(**rates, kafka=300))
     parts = page.parts(rows)
     assert "| Keyed batches, records/s | Kafka | 900 | 300 | **3.00** |" in parts["native"]
     assert "| Keyed batches, records/s | NATS JetStream | 100 | 10 | **10.0** |" in parts["nats"]

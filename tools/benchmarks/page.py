@@ -218,7 +218,8 @@ def with_result(rows: Rows, name: str, result: Mapping[str, Any]) -> Rows:
     """Return the rows with a new result. The last one with other systems stays, for their sake."""
     old = rows.get(name, {})
     for candidate in (old, old.get("earlier", {})):
-        if candidate.get("turns", {}).keys() - result.get("turns", {}).keys():
+        lacking = candidate.get("turns", {}).keys() - result.get("turns", {}).keys()
+        if any(not SIDES[side].build for side in lacking):
             earlier = {key: value for key, value in candidate.items() if key != "earlier"}
             return {**rows, name: {**result, "earlier": earlier}}
     return {**rows, name: result}
