@@ -180,11 +180,7 @@ class Task:
 
     def decoded(self, records: Records) -> Changes:
         """Decode the records of a feed, as far as its steps need that."""
-        return (Changes if self._needs_rows else RawChanges).of(records)
-
-    @property
-    def _needs_rows(self) -> bool:
-        return any(isinstance(root, SourceStep) and root.decodes for root in self.roots)
+        return (Changes if _need_rows(self.roots) else RawChanges).of(records)
 
     async def process(
         self, records: Records, now_ms: int = 0, appended_ms: int | None = None
@@ -454,7 +450,7 @@ class Task:
     def absorbed(self, records: int) -> int:
         """Return how many of the records since the last `take` add nothing to a commit's size."""
         output = self.context.output
-        if self.views and self._reads_changes and not self._needs_rows:
+        if self.views and self._reads_changes and not _need_rows(self.roots):
             return max(0, records - records // LOGGED_PER_RECORD - output.results)
         if not self._counts_states:
             return 0
@@ -585,3 +581,7 @@ class Task:
 
 def _reads_clock(root: Node) -> bool:
     return isinstance(root.spec, spec.Source) and root.spec.timestamp is PROCESSING_TIME
+
+
+def _need_rows(roots: Sequence[Step]) -> bool:
+    return any(isinstance(root, SourceStep) and root.decodes for root in roots)
