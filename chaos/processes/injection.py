@@ -72,7 +72,9 @@ def install(party: str, *, shard: Collection[str] = ()) -> None:
             copies = zmq.Context[Any].instance().socket(zmq.PUSH)
             copies.linger = 0
             copies.connect(settings["copies"])
-            Patch.setattr(zmq.Socket, "recv", copy_requests(party, shard, copies))
+            recv = copy_requests(party, shard, copies)
+            Patch.setattr(zmq.Socket, "recv", recv)  # for earlier releases
+            Patch.setattr(importlib.import_module("aegis_cluster.network.zeromq"), "_RECEIVE", recv)
         if settings["mistake"]:
             module, _, name = settings["mistake"].partition(":")
             getattr(importlib.import_module(module), name)(Patch())
