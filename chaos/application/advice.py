@@ -57,10 +57,10 @@ def rename_step(feature: Feature, name: str) -> None:
     feature.compute_again(name)
 
 
-def reset_processor(feature: Feature) -> None:
+def reset_processor(feature: Feature, options: str = "") -> None:
     if not isinstance(feature, Processor):
         raise Useless("it is no processor")
-    feature.reset_state()
+    feature.reset_state(options)
 
 
 def skip_deleted(feature: Feature, command: str) -> None:
@@ -97,7 +97,7 @@ ADVICE: Final[dict[str, Callable[..., None]]] = {
     r"another application_id.* Add a key_by\(\)": start_anew_with_key_by,
     r"another name, and add drop=\['(.+?)'\]": rename_step,
     r"`aegis (stream reset \S+ --keep-state)` continues without": skip_deleted,
-    r"`aegis stream reset \S+`": reset_processor,
+    r"`aegis stream reset \S+( --replace-rows|)`": reset_processor,
     r"another application_id": start_anew,
     r"has removed records .* call `accept_loss\(\)`": accept_loss,
     r"call `rebuild\(\)`": start_anew,

@@ -60,8 +60,8 @@ class Processor(Feature):
         totals = {total.key: total.payload for total in self.cluster.records(f"of-{self.group}")}
         return [(number, key) for key, terms in totals.items() for number in terms]
 
-    def reset_state(self) -> None:
-        self.aegis("stream reset {group} --yes")
+    def reset_state(self, options: str = "") -> None:
+        self.aegis("stream reset {group} --yes" + options)
         self.empty_sink()
 
     def empty_sink(self) -> None:
@@ -223,8 +223,8 @@ class LiveTables(Captured, Processor):
         query = "SELECT id, customer, state FROM orders LEFT JOIN carts USING (id)"
         return [(n, (*rest, self.shop.version)) for n, *rest in self.shop.sql(DATABASE, query)]
 
-    def reset_state(self) -> None:
-        self.aegis("stream reset {group} --yes")
+    def reset_state(self, options: str = "") -> None:
+        self.aegis("stream reset {group} --yes" + options)
 
 
 class Views(LiveTables):
