@@ -26,6 +26,8 @@ PHASES: Final = ("steady", "restart", "decommission")
 WAIT_MAX_S: Final = 600
 AWAY_S: Final = 10.0
 """The time for which the restarted node misses writes."""
+PARTITION_SIZE: Final = "1GB"
+"""A fast machine would write 70 GB in one phase. A node misses far less while it is away."""
 SMALL: Final = "small"
 
 
@@ -57,9 +59,9 @@ class Run:
 
     @contextmanager
     def _loaded(self, cluster: RollingCluster, phase: str) -> Iterator[None]:
-        """Run the writers, with a topic for this phase alone, so that the disk has room."""
+        """Run the writers, with a topic for this phase alone, which spares the disk."""
         options = ("--partitions", str(self.partitions), "--max-message-size", "8MB")
-        cluster.aegis("topic", "create", phase, *options)
+        cluster.aegis("topic", "create", phase, *options, "--retention-bytes", PARTITION_SIZE)
         self.problems += cluster.wait_whole(phase, seconds=WAIT_MAX_S)
         began, stop = time.monotonic(), self.directory / "stop"
         with writing(cluster.bootstrap, (phase, SMALL), self.message_bytes, stop) as results:
