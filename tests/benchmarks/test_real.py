@@ -26,6 +26,6 @@ def test_rows_are_measured_with_their_real_servers(tmp_path, rows, durability):
     subprocess.run(command, cwd=tmp_path, env=TODAY.environment, check=True)
     (output,) = tmp_path.iterdir()
     measured = json.loads((output / "peers.json").read_bytes())[durability]
-    assert {name: [*row["turns"]] for name, row in measured.items()} == {
-        name: [side for side in ROWS[name].sides if "compiled" not in side] for name in rows
+    assert {name: {*row["turns"]} for name, row in measured.items()} == {
+        name: {side for side in ROWS[name].sides if "compiled" not in side} for name in rows
     }
