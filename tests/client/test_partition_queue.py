@@ -323,3 +323,15 @@ def test_closing_with_an_error_ends_every_batch_with_it() -> None:
     why = TransactionAborted("It is over.")
     queue.close(why)
     assert list(results.of.values()) == [why, why]
+
+
+@pytest.mark.parametrize(("pause_s", "expected"), [(3_600, (0, 1)), (7 * 24 * 3_600, (1, 0))])
+def test_a_producer_that_may_be_forgotten_starts_a_new_epoch(pause_s, expected) -> None:
+    queue = PartitionQueue(producer_id=7)
+    for since in (5.0, 5.0 + pause_s):
+        builder = BatchBuilder()
+        builder.append_rows([(0, None, b"value", ())])
+        queue.add(PendingBatch(builder, since + 100, lambda _: None, 1, since))
+        batch = queue.take()
+        queue.acknowledged(batch, (0, 0))
+    assert (batch.epoch, batch.sequence) == expected

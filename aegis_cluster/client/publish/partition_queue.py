@@ -33,7 +33,7 @@ from aegis_cluster.errors import (
     UnknownProducer,
     invariant,
 )
-from aegis_cluster.limits import PRODUCER_WINDOW_BATCHES
+from aegis_cluster.limits import PRODUCER_EXPIRY_MS, PRODUCER_WINDOW_BATCHES
 from aegis_cluster.wire.batch import with_producer
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
 
@@ -43,6 +43,9 @@ if TYPE_CHECKING:
 
 SEQUENCES: Final = 2**31
 EPOCH_MAX: Final = 32_766
+FORGOTTEN_S: Final = 0.9 * PRODUCER_EXPIRY_MS / 1_000
+"""After such a pause the leader may have forgotten the producer, and could not recognise the retry
+of a later sequence. So the next batch starts a new epoch."""
 
 Outcome = tuple[int, int]
 """The base offset and the append time in milliseconds of a stored batch."""
@@ -111,6 +114,7 @@ class PartitionQueue:
     _holding: bool = False
     _id_since: int = 0
     """The epoch in which the present producer id began."""
+    _added_at: float = 0.0
 
     # ---- the producer id
 
@@ -142,7 +146,14 @@ class PartitionQueue:
         if self.failure is not None:
             batch.done(self.failure)
             return
+        if batch.since - self._added_at >= FORGOTTEN_S and self._is_between_batches:
+            self._new_epoch()
+        self._added_at = batch.since
         self.waiting.append(batch)
+
+    @property
+    def _is_between_batches(self) -> bool:
+        return self.next_sequence > 0 and not (self.transactional or self.waiting or self.in_flight)
 
     def fail(self, failure: AegisError) -> None:
         """End all waiting batches, and all later ones, with this error."""
