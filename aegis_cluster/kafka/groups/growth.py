@@ -20,7 +20,7 @@ from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups import consumer_format
 from aegis_cluster.kafka.groups.host import COORDINATOR_TIMEOUT_S, GroupHost, GroupHosts
 from aegis_cluster.kafka.groups.topics import Topics
-from aegis_cluster.limits import KAFKA_GROUPS_MAX
+from aegis_cluster.limits import KAFKA_GROUPS_MAX, SESSION_TIMEOUT_MS_MAX
 from aegis_cluster.wire.messages.hosted import CommitHosted, OffsetWithMetadata
 
 if TYPE_CHECKING:
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     Sizes = Mapping[str, tuple[bytes, int]]
 
 POLL_S: Final = 0.5
+UNUSED_S: Final = SESSION_TIMEOUT_MS_MAX / 1_000
+"""A group that has not asked for this time has no members at this gateway."""
 COMMIT_TIMEOUT_S: Final = 20.0
 """Four of the clients' usual commit intervals."""
 PLAIN_ASSIGNORS: Final = ("range", "roundrobin", "sticky", "cooperative-sticky")
@@ -49,6 +51,7 @@ class GroupGrowth:
     seen: Mapping[str, TopicInfo] | None = None
     limits: dict[str, int] = field(default_factory=dict)
     checked_at: float = 0.0
+    used_at: float = 0.0
     checking: asyncio.Lock = field(default_factory=asyncio.Lock)
     unread: set[TopicPartition] = field(default_factory=set)
     """The added partitions in which the group has made no progress."""
@@ -140,8 +143,8 @@ class GrownTopics:
     async def of(self, group: str) -> GroupGrowth:
         """Return the present limits of a group. Raises `Refusal` if they cannot be found out."""
         growth = self._groups[group] = self._groups.pop(group, GroupGrowth())
-        if len(self._groups) > KAFKA_GROUPS_MAX:
-            del self._groups[next(iter(self._groups))]
+        growth.used_at = self._gateway.cluster.now()
+        self._forget_oldest(growth.used_at - UNUSED_S)
         grown = self._topics.grown
         if not grown:
             growth.seen, growth.limits = grown, {}
@@ -154,6 +157,13 @@ class GrownTopics:
             except AegisError as error:
                 raise Refusal(ErrorCode.NOT_COORDINATOR, str(error)) from error
         return growth
+
+    def _forget_oldest(self, used_before: float) -> None:
+        while True:
+            group, oldest = next(iter(self._groups.items()))
+            if oldest.used_at >= used_before and len(self._groups) <= KAFKA_GROUPS_MAX:
+                return
+            del self._groups[group]
 
     async def _check(self, group: str, growth: GroupGrowth, grown: Mapping[str, TopicInfo]) -> None:
         cluster = self._gateway.cluster
