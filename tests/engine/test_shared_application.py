@@ -1,6 +1,5 @@
 """All parts of an application stay exact through takeovers, and through the way to a cluster."""
 
-import re
 import sqlite3
 from contextlib import ExitStack, closing
 
@@ -12,6 +11,7 @@ from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from aegis_cluster.sync import EventStore, StreamingEngine
 from tests.background.worker.processes import program
 from tests.cluster_directory import Directory
+from tests.engine.test_shared_server import server_of
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.release, pytest.mark.timeout(900)]
@@ -62,8 +62,9 @@ def test_takeovers_and_an_interrupted_way_to_three_nodes_with_keys(tmp_path, mon
         start("./data", 3)
         for count in (10, 20):
             place("./data", range(count - 10, count))
-            server = int(re.search(r"\d+", (tmp_path / "data/shared/server").read_text())[0])
-            running.pop(server).process.kill()
+            # This process may have been the server, which it has just left to another.
+            wait_until(lambda: server_of(tmp_path / "data") in running, "a program serves")
+            running.pop(server_of(tmp_path / "data")).process.kill()
             cluster.run("backup", "create", "saved", "--bootstrap=./data")
             check("./data", count)
         cluster.run("backup", "verify", "saved")
