@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.migration.copying import CopiedPartition
     from aegis_cluster.migration.source import ImportSource
+    from aegis_cluster.schemas.registry import Registry
 
 REFRESH_S: Final = 5.0
 SCHEMAS_S: Final = 30.0
@@ -72,22 +73,22 @@ class KafkaImport(Service):
         self._engine = engine
         self._store = StatusStore(engine)
         await local_topics(engine.cluster)  # an error of this cluster comes before one of Kafka
-        copier = self._copier()
         try:
-            await self._prepare(copier)
+            # Wrong addresses fail at once. Later failures are outages, as of one broker.
+            await self._source.topics(())
+            url = self._options.schema_registry
+            theirs = None if url is None else await read_registry(engine.session, self._source, url)
         except SourceError as error:
             await self._note_failure(error)
             raise
-        finally:
-            await copier.close()
-        for remark in await copy_access(engine.cluster, self._source, self._options):
-            self.progress.remark(remark)
+        await self._through_outages(lambda copier, _: self._prepare(copier, theirs))
         if self._follows:
             self.block.push_async_callback(self._note_stop)
 
-    async def _prepare(self, copier: Copier) -> None:
+    async def _prepare(self, copier: Copier, theirs: Registry | None) -> None:
         session = self._engine.session
-        theirs = await read_registry(session, self._source, self._options.schema_registry)
+        if self._options.schema_registry is None:
+            theirs = await read_registry(session, self._source, None)
         if theirs is not None:
             await check_schemas(session, theirs)
         await copier.refresh()
@@ -96,6 +97,8 @@ class KafkaImport(Service):
             raise SourceError(f"{self._source.address} has no such topic, or hides it.")
         if theirs is not None:
             await copy_schemas(session, theirs)
+        for remark in await copy_access(session.cluster, self._source, self._options):
+            self.progress.remark(remark)
 
     async def wait(self) -> None:
         await self.copy(self._engine)
@@ -107,15 +110,21 @@ class KafkaImport(Service):
         """Copy the records, through outages of both sides. Raises `SourceError`."""
         self._engine = engine
         self._store = StatusStore(engine)
-        self._worked_at = engine.cluster.now()
+        await self._through_outages(self._run)
+
+    async def _through_outages(
+        self, work: Callable[[Copier, RetryDelays], Awaitable[None]]
+    ) -> None:
+        now = self._engine.cluster.now
+        self._worked_at = now()
         pauses = RetryDelays(RETRY)
         while True:
             copier = self._copier()
             try:
-                return await self._run(copier, pauses)
+                return await work(copier, pauses)
             except AegisError as error:
                 is_passing = error.retriable or isinstance(error, OutcomeUnknown | RequestTimeout)
-                is_late = engine.cluster.now() - self._worked_at > GIVE_UP_S and not self._follows
+                is_late = now() - self._worked_at > GIVE_UP_S and not self._follows
                 if is_late or not is_passing:
                     await self._note_failure(error)
                     raise

@@ -9,7 +9,13 @@ from aegis_cluster import StreamingEngine
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.client.message import now_ms
-from aegis_cluster.errors import AegisError, InvalidBatch, InvalidTopic, SourceError
+from aegis_cluster.errors import (
+    AegisError,
+    InvalidBatch,
+    InvalidTopic,
+    SourceError,
+    SourceUnavailable,
+)
 from aegis_cluster.migration.importer import KafkaImport
 from aegis_cluster.migration.options import ImportOptions
 from aegis_cluster.migration.preview import preview
@@ -39,6 +45,36 @@ async def test_an_import_resumes_at_the_end_of_the_copy(move):
     assert await move.start_of() == 4
     await move.cut_over()
     assert (await move.engine.publish("orders", "new")).offset == log.end
+
+
+@pytest.mark.parametrize("call", ["configs", "bounds", "acls"])
+@moving
+async def test_a_start_waits_for_a_broker_that_is_away(move, call):
+    answer, failures = getattr(move.kafka, call), [SourceUnavailable("A broker is away.")] * 3
+
+    async def unsteady(*arguments):
+        if failures:
+            raise failures.pop()
+        return await answer(*arguments)
+
+    setattr(move.kafka, call, unsteady)
+    await move.copy(acls=True)
+    assert not failures
+    assert await move.offsets() == [*range(10)]
+
+
+@moving
+async def test_a_start_fails_at_once_if_kafka_has_never_answered(move):
+    calls = []
+
+    async def silent(*arguments):
+        calls.append(arguments)
+        raise SourceUnavailable("Check the address.")
+
+    move.kafka.topics = silent
+    with pytest.raises(SourceUnavailable):
+        await move.copy()
+    assert len(calls) == 1
 
 
 @moving
