@@ -58,6 +58,8 @@ PARTIAL_ROWS_MAX: Final = 200
 SAVE_EVERY_MS: Final = 10_000
 WORK_PER_SAVE: Final = 10
 """After a slow save, the next one waits for this many times as long."""
+SWEPT_PER_CHANGE: Final = 3
+"""A compaction reads so many logged changes for each new one, so that it keeps up with any rate."""
 _RELEASE_AFTER_ROWS: Final = 10_000
 """After staging so many changes, Arrow returns its free memory, before DuckDB needs the most."""
 _LOGGED_ROWS: Final = 1_000_000
@@ -85,6 +87,8 @@ class ViewSet:
         self._is_arranged = False
         self._is_saved = True
         self._save_at_ms = 0
+        self._maintained_at: dict[LoggedStep, int] = {}
+        """The end of each log at its last compaction."""
 
     def step_for(self, node: Node, earlier: Mapping[int, Step]) -> Step:
         """Return the step of a view, or of what keeps an input of views."""
@@ -352,8 +356,13 @@ class ViewSet:
     async def _compact(self, given: LoggedStep) -> None:
         log = given.log
         table = self._tables[given]
-        if pages := log.outdated(table.saved.sequence, table.size):
+        due_rows = SWEPT_PER_CHANGE * (log.end - self._maintained_at.get(given, log.end))
+        self._maintained_at[given] = log.end
+        while pages := log.outdated(table.saved.sequence, table.size):
             log.compact(pages, await self.in_thread(table.live, pages[0].start, pages[-1].end))
+            due_rows -= sum(page.rows for page in pages)
+            if due_rows <= 0:
+                break
         else:
             log.merge(table.saved.sequence)
         log.flush()

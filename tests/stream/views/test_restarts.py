@@ -125,6 +125,7 @@ def test_a_view_is_right_after_a_kill_at_each_step_of_a_change(shop, monkeypatch
         return worker
 
     monkeypatch.setattr(view_set, "SAVE_EVERY_MS", 0)
+    monkeypatch.setattr(view_set, "WORK_PER_SAVE", 0)
     database = f"sqlite:{shop.directory}/shop.db"
     run(database, "UPDATE orders SET total = 100 WHERE user_id = 0")
     connector = CDCEngine(shop.engine, SQLiteSource(shop.directory / "shop.db"))
@@ -268,6 +269,7 @@ def test_endless_updates_leave_log_and_file_level(shop, monkeypatch):
     monkeypatch.setattr(input_log, "GARBAGE_BYTES", 5_000)
     monkeypatch.setattr(relations, "UNSORTED_ROWS", 50)
     monkeypatch.setattr(view_set, "SAVE_EVERY_MS", 0)
+    monkeypatch.setattr(view_set, "WORK_PER_SAVE", 0)
     capture(shop)
     running = shop.start(viewing(shop, REVENUE))
     sizes = []
