@@ -12,6 +12,7 @@ from aegis_cluster.broker.replica import catch_ups, sending
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.ids import Member
 from aegis_cluster.limits import KIB
+from aegis_cluster.raft.messages import AppendRequest
 from aegis_cluster.storage.log.partition_log import PartitionLog
 from tests.broker.harness import SMALL, Client, Cluster, batch
 
@@ -114,8 +115,9 @@ def test_damaged_replicas_take_turns_to_copy_their_logs(returning, monkeypatch):
 
 def test_the_former_incarnation_of_a_node_does_not_hold_up_the_new_one():
     budget, begun = catch_ups.CatchUps(memory_share=0), []
+    append = AppendRequest(1, 0, 0, 0, 0, 1)
     for incarnation in ("old", "new"):
         to = Member(3, incarnation)
         assert budget.get(1, to) is None
-        budget.add(catch_ups.CatchUp(1, to, None, lambda: True, begun.append), is_urgent=False)
+        budget.add(catch_ups.CatchUp(1, to, append, lambda: True, begun.append), is_urgent=False)
     assert [catch_up.to.incarnation for catch_up in begun] == ["old", "new"]
