@@ -34,6 +34,7 @@ COMMITS: Final = {
     "0.4.0": "5c2609f42985f86e1c400b8ad98d67a839c6c3d3",
     "0.5.0": "08ccb338fd5a720655bba75c7d82e07fdf22524c",
     "0.6.0": "955aa07957919853edf725b36f39e07a684a6d7d",
+    "0.7.0": "12aa34d98a714925ab1370617164f6a502899fb6",
 }
 """The commit of each release."""
 PREVIOUS: Final = max(
@@ -105,7 +106,7 @@ def _take_out(commit: str, source: Path) -> None:
         found = subprocess.run(
             [
                 *("git", "-C", str(repository), "archive", "--format=zip", commit),
-                *("aegis_cluster", "pyproject.toml"),
+                *("aegis_cluster", "pyproject.toml", "README.md", "docs", "examples"),
             ],
             capture_output=True,
             check=True,

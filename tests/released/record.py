@@ -16,7 +16,7 @@ from aegis_cluster.node.local_cluster.node_files import bootstrap_of, load_nodes
 from chaos.rolling.programs import Program, released
 from tests.integration.golden import pack
 from tests.needs import DJANGO6_PYTHON
-from tests.released import FOLDER, gateways, secret_cluster, stopped
+from tests.released import FOLDER, gateways, secret_cluster, stopped, topics
 
 
 def run(program: Program, module: str, *arguments: object, python=sys.executable, **options) -> str:
@@ -48,6 +48,16 @@ def cluster(program: Program, folder: Path) -> None:
         program.aegis(folder, "cluster", "down")
 
 
+def never_finalized_cluster(program: Program, folder: Path) -> None:
+    """Let the release fill three nodes that 0.2 has founded, the first one with users."""
+    founder = released("0.2.0")
+    try:
+        founder.aegis(folder, "cluster", "up", "--base-port", str(stopped.BASE_PORT))
+    finally:
+        founder.aegis(folder, "cluster", "down")
+    cluster(program, folder)
+
+
 def with_django(program: Program, verb: str, folder: Path) -> str:
     return run(program, "tests.released.tasks", verb, folder, python=DJANGO6_PYTHON)
 
@@ -58,6 +68,7 @@ def module_of(name: str, *words: str):
 
 TEXTS = {
     "public.json": "describe",
+    "manual.json": "manual",
     "defaults.json": "defaults",
     "outputs.json": "outputs one-node",
     "three-nodes.json": "outputs three-nodes",
@@ -79,6 +90,10 @@ ARCHIVES = {
     "typed-tasks.tar.gz": module_of("typed_tasks"),
     "dialect.tar.gz": module_of("dialect"),
     "secret-cluster.tar.gz": secret_cluster.store,
+    "never-finalized-cluster.tar.gz": never_finalized_cluster,
+    "workflows.tar.gz": module_of("workflows"),
+    "definitions.tar.gz": module_of("definitions"),
+    "topics.tar.gz": topics.store,
 }
 SINCE = {
     "routes.json": 2,
@@ -95,6 +110,11 @@ SINCE = {
     "secret-cluster.tar.gz": 5,
     "typed-tasks.tar.gz": 6,
     "dialect.tar.gz": 6,
+    "manual.json": 7,
+    "never-finalized-cluster.tar.gz": 7,
+    "workflows.tar.gz": 7,
+    "definitions.tar.gz": 7,
+    "topics.tar.gz": 7,
 }
 """The first release that has a file, unless all have it."""
 
