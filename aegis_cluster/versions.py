@@ -18,9 +18,9 @@ from typing import Final, NamedTuple
 
 from aegis_cluster.errors import UnsupportedVersion
 
-PROGRAM: Final = "0.7.0.dev0"
+PROGRAM: Final = "0.8.0.dev0"
 
-RELEASES: Final = {1: "0.1", 2: "0.2", 3: "0.3", 4: "0.4", 5: "0.5", 6: "0.6", 7: "0.7"}
+RELEASES: Final = {number: f"0.{number}" for number in range(1, 9)}
 """Release names, by the number that programs use. The number is also the newest version of the
 protocol that a release speaks; it speaks all earlier ones, too."""
 NEWEST: Final = max(RELEASES)

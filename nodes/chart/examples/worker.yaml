@@ -42,7 +42,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: worker
-          image: aegis-cluster:0.7.0.dev0
+          image: aegis-cluster:0.8.0.dev0
           workingDir: /app
           # Without the address, it would listen at loopback, which no probe reaches.
           command: [aegis, worker, "mailer:jobs", --health, "0.0.0.0:8080", --log-format, json]
