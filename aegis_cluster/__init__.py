@@ -18,7 +18,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.lazy_imports import lazy_imports
-from aegis_cluster.basics.old_paths import serve_old_paths
 from aegis_cluster.versions import PROGRAM as __version__
 
 if TYPE_CHECKING:
@@ -179,7 +178,6 @@ _names, _find = lazy_imports(
 )
 __all__ = ["__version__", *_names]
 
-serve_old_paths()
 
 if not TYPE_CHECKING:  # otherwise type checkers would accept every misspelt name
     __getattr__ = _find

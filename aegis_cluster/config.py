@@ -17,10 +17,9 @@ import os
 from collections.abc import Iterator, Mapping
 from dataclasses import MISSING, Field, dataclass, field, fields, is_dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster import limits
-from aegis_cluster.basics.lazy_imports import lazy_imports
 from aegis_cluster.basics.options import (
     ANY_DURATION,
     BOOLEAN,
@@ -49,21 +48,6 @@ TYPO_SIMILARITY_MIN: Final = 0.8
 Kubernetes gives every pod `AEGIS_PORT` if there is a service `aegis`."""
 
 Table = TypeVar("Table")
-
-if not TYPE_CHECKING:  # releases up to 0.5 had these here
-    _, __getattr__ = lazy_imports(
-        __name__,
-        {
-            ".node_config": (
-                "NoAddress NodeConfig NodeSecurity NodeTls default_name load_node_config "
-                "node_config_of own_node_config peers_in without_node_settings"
-            ),
-            ".node_options": (
-                "BIND HOST HOST_ALLOWED JOIN LISTENERS NODE_NAME PEERS REACHED_AT SERVED_AT "
-                "SERVED_HERE SHARDS"
-            ),
-        },
-    )
 
 
 # Tables: aegis.toml

@@ -24,7 +24,7 @@ BATCH_BYTES_DEFAULT: Final = 1 * MIB
 BATCH_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 64 * KIB
 """A batch has space for one record of the largest size and the batch header."""
 BATCH_RECORDS_MAX: Final = 100_000
-"""Records that our own producers put into one batch, and that release 0.2 reads in one."""
+"""Records that our own producers put into one batch."""
 RECORD_HEADERS_MAX: Final = 1_000
 TOPIC_NAME_CHARS_MAX: Final = 249
 """Kafka's limit. Longer names made from a topic's name are shortened, see `names`."""
@@ -121,8 +121,6 @@ STREAM_NAME_CHARS_MAX: Final = 255
 EVENTS_PER_APPEND_MAX: Final = 3_000
 """The ids of these events have to fit the annotation of one frame."""
 STREAMS_PER_APPEND_MAX: Final = 100
-STREAMS_PER_PARTITION_MAX: Final = 2_000_000
-"""Only before a cluster is finalized at release 0.6, when replicas keep all streams in memory."""
 EVENT_STREAMS_CACHED: Final = 131_072
 """The streams that a shard keeps in memory, in all its partitions together."""
 EVENT_IDS_REMEMBERED: Final = 65_536
@@ -249,7 +247,7 @@ FETCH_ITEMS_WAITING_OWN: Final = 65_536
 FETCH_ITEMS_IDLE_MAX = 131_072
 """Partitions in fetch sessions between two requests. The readers of the oldest begin new ones."""
 FETCHES_WAITING_PER_CLIENT_MAX: Final = 1_024
-"""A worker has one for each of its queues. Nodes before release 0.6 allow 256."""
+"""A worker has one for each of its queues."""
 CLIENT_WAITING_BYTES_MAX: Final = 1 * MIB
 """Other requests that wait for their reply, measured in memory."""
 SHARD_WAITING_BYTES_MAX: Final = 32 * MIB

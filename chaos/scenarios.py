@@ -65,9 +65,6 @@ retention follows wall clocks, a clock that is wrong for 3 s can delete a third 
 SCAVENGING: Final = {"power": 2, "kill": 2, "disk_crash": 2, "rot": 1}
 """Hidden events are deleted from disks while the power fails and one disk is damaged."""
 
-SCAVENGING_BEFORE_GAPS: Final = dict(SCAVENGING)
-"""The same in a cluster that is not finalized, whose replicas apply the emptied frames again."""
-
 COMPACTING: Final = {"kill": 2, "power": 2, "cut_node": 2, "step_down": 2, "disk_crash": 1}
 """Replicas fall behind and lose power while the others remove frames and join segments."""
 
@@ -88,7 +85,7 @@ QUIET: Final[dict[str, int]] = {}
 
 ALL: Final = (
     *(PAUSE_KILL, PARTITION_KILL, POWER, OLD_LEADER, BAD_DISK, FAILED_SYNC, TORN, WIPED, MOVES),
-    *(FALLING_LEADERS, LEASE, RETENTION, CLOCKS, SCAVENGING, SCAVENGING_BEFORE_GAPS, COMPACTING),
+    *(FALLING_LEADERS, LEASE, RETENTION, CLOCKS, SCAVENGING, COMPACTING),
     *(PASSING, FULL_TABLES, MEMBERS, STEPPING_DOWN, QUIET),
 )
 
@@ -128,8 +125,6 @@ def scenario(seed: int, faults: Mapping[str, int], *, nodes: int | None = None) 
         plan.write_every_us, plan.value_bytes_max = 20 * MS, 400
     if faults is SCAVENGING:
         plan.events = True
-    if faults is SCAVENGING_BEFORE_GAPS:
-        plan.events, plan.finalized = True, 2
     if faults is COMPACTING:
         plan.workloads, plan.network, plan.fault_every_us = ("tables",), NetworkFaults(), 700 * MS
         plan.partitions, plan.producers, plan.write_every_us = 1, 1, 250 * MS

@@ -9,7 +9,7 @@ import pytest
 from aegis_cluster import config, limits
 from aegis_cluster.config import NodeAddress, load_streaming_config
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.node_config import load_node_config
+from aegis_cluster.node_config import NodeConfig, load_node_config
 
 AEGIS_TOML = """
 [streaming]
@@ -279,7 +279,7 @@ class TestNode:
 class TestGateways:
     """`kafka` and `http` of a node, which clients of other protocols use."""
 
-    def read(self, tmp_path: Path, lines: str, also: str = "") -> config.NodeConfig:
+    def read(self, tmp_path: Path, lines: str, also: str = "") -> NodeConfig:
         file = tmp_path / "node-1.toml"
         file.write_text(f"{NODE_TOML.replace('insecure = false', '')}{lines}\n{also}")
         return load_node_config(file)

@@ -16,6 +16,7 @@ import aegis_cluster
 import aegis_cluster.sync
 from aegis_cluster import config, errors
 from aegis_cluster.cli.records import kinds
+from aegis_cluster.node_config import NodeConfig
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -49,9 +50,7 @@ def settings(table: type[Any], name: str) -> Iterator[tuple[str, dataclasses.Fie
             yield f"{name} {field.metadata.get('key') or field.name}", field
 
 
-SETTINGS = dict(settings(config.StreamingConfig, "streaming")) | dict(
-    settings(config.NodeConfig, "node")
-)
+SETTINGS = dict(settings(config.StreamingConfig, "streaming")) | dict(settings(NodeConfig, "node"))
 
 
 @cache

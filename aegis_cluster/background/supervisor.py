@@ -29,7 +29,7 @@ RECOVERED_S: Final = 5.0
 CLEANUP_S: Final = 5.0
 """The least time before a service is cancelled again."""
 
-log = logging.getLogger("aegis_cluster.background")
+log = logging.getLogger(__name__)
 
 
 class Supervisor(BackgroundActivity):

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.connection.cluster import CONNECT_S
@@ -99,7 +98,7 @@ class CutCoordinator:
             await self._ask_all(self._pins(keep=False), CONNECT_S)
 
     async def cut(self, deadline: float) -> ConsistentCut:
-        """Take a cut of all logs. Raises `RequestTimeout`, `Unavailable`, `UnsupportedVersion`."""
+        """Take a cut of all logs. Raises `RequestTimeout`, `Unavailable`."""
         pauses = RetryDelays(AGAIN, deadline)
         await self.cluster.refresh([], deadline)
         while True:
@@ -164,14 +163,9 @@ class CutCoordinator:
     async def _pin_all(self) -> dict[str, int]:
         """Return the serial of each pin. Raises `NotReady`, `Forbidden`, `UnsupportedVersion`."""
         replies = await self._ask_all(self._pins(keep=True, cuts_soon=True), PIN_S)
-        for shard, reply in replies.items():
-            if isinstance(reply, Forbidden):
+        for reply in replies.values():
+            if isinstance(reply, Forbidden | UnsupportedVersion):
                 raise reply
-            if isinstance(reply, UnsupportedVersion):
-                raise UnsupportedVersion(
-                    f"The node at {shard} runs a release without backups. Upgrade all nodes to"
-                    f" release {versions.name_of(versions.BACKUPS.since)}."
-                )
         pinned = _answers(replies)
         refusals = [e for e in replies.values() if isinstance(e, AegisError) and is_node_reply(e)]
         if refusals and not pinned:

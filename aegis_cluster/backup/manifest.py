@@ -141,7 +141,7 @@ def number_of(name: str) -> int:
 
 def encode_manifest(manifest: Manifest) -> bytes:
     body = zlib.compress(msgspec.msgpack.encode(manifest))
-    return encode_checked(kind=_KIND, version=versions.BACKUPS.since, body=body)
+    return encode_checked(kind=_KIND, version=versions.BACKUPS.newest, body=body)
 
 
 def decode_manifest(data: bytes, name: str) -> Manifest:
@@ -151,7 +151,7 @@ def decode_manifest(data: bytes, name: str) -> Manifest:
         version, body = decode_checked(data, kind=_KIND)
     except CorruptLog as error:
         raise CorruptLog(f"{path} is cut off or has changed") from error
-    if version > versions.BACKUPS.since:
+    if version > versions.BACKUPS.newest:
         raise _too_new(name)
     try:
         manifest = msgspec.msgpack.decode(zlib.decompress(body), type=Manifest)

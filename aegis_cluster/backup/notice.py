@@ -14,7 +14,6 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.errors import AegisError
@@ -51,20 +50,18 @@ async def _hold(cluster: ClusterClient) -> None:
 
 async def note_finished(cluster: ClusterClient, manifest: Manifest, timeout_s: float) -> None:
     """Record a backup as the cluster's last one."""
-    if versions.supports_feature(versions.LAST_BACKUP, manifest.release):
-        request = NoteBackup(max(0, int(time.time() * 1_000) - manifest.time_ms))
-        try:
-            await cluster.ask_controller(request, cluster.deadline_in(timeout_s))
-        except AegisError as error:
-            log.warning("The backup is complete, but `status` may show an earlier one: %s", error)
+    request = NoteBackup(max(0, int(time.time() * 1_000) - manifest.time_ms))
+    try:
+        await cluster.ask_controller(request, cluster.deadline_in(timeout_s))
+    except AegisError as error:
+        log.warning("The backup is complete, but `status` may show an earlier one: %s", error)
 
 
-async def note_failed(cluster: ClusterClient) -> None:
+async def note_failed(cluster: ClusterClient, timeout_s: float) -> None:
     """Record that a backup has ended with an error, if the cluster can be reached."""
-    if versions.supports_feature(versions.FAILED_BACKUPS, cluster.metadata.release):
-        with suppress(AegisError):
-            request = NoteBackup(0, has_failed=True)
-            await cluster.ask_controller(request, cluster.deadline_in(FAILURE_NOTE_S))
+    with suppress(AegisError):
+        request = NoteBackup(0, has_failed=True)
+        await cluster.ask_controller(request, cluster.deadline_in(min(timeout_s, FAILURE_NOTE_S)))
 
 
 def backups_in(leases: Iterable[Sequence[Any]]) -> list[tuple[str, str]]:

@@ -30,6 +30,3 @@ def bounded_name(beginning: str, ending: str = "", *, bytes_max: int) -> str:
 def is_pattern(text: str) -> bool:
     """Whether an entry in a subscriber's topics is a pattern, and not a name."""
     return "*" in text or "?" in text or "[" in text
-
-
-made = bounded_name  # the name up to release 0.5

@@ -228,6 +228,3 @@ BOOLEAN: Final = OptionKind("true or false", _boolean, _boolean_from_text)
 TEXT: Final = OptionKind("text, in quotes", non_blank_text)
 ANY_SIZE: Final = OptionKind(SIZE_ALLOWED, parse_size)
 ANY_DURATION: Final = OptionKind(SECONDS_ALLOWED, duration_ms, number_from_text)
-
-
-given = parse_options  # the name up to release 0.5

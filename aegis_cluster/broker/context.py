@@ -77,7 +77,7 @@ class ShardContext:
     event_index: str | None = None
     scratch_directory: str | None = None
     embedded: bool = False
-    finalized: int = versions.FIRST
+    finalized: int = versions.FLOOR
     listeners: tuple[Listener, ...] = ()
     rack: str = ""
     group_retention_ms: int | None = None

@@ -57,7 +57,7 @@ class RollbackDetector:
     def _read(self) -> DiskMarks:
         """A shard that has lost its marks cannot prove its age, and counts as a copy."""
         disk = self._env.store.disk
-        version = versions.DISK_MARKS.since
+        version = versions.DISK_MARKS.newest
         try:
             return read_typed(disk, self._path, kind=MARKS_NAME, version=version, shape=DiskMarks)
         except (FileNotFoundError, CorruptLog):
@@ -101,7 +101,7 @@ class RollbackDetector:
     def _listens(self, key: PeerKey) -> bool:
         hello = self._env.links.greeting(key)
         is_other = key.node != self._env.own_peer_key.node
-        return is_other and hello is not None and hello.newest >= versions.DISK_MARKS.since
+        return is_other and hello is not None
 
     def _announce(self, key: PeerKey) -> None:
         if self._listens(key):
@@ -133,7 +133,7 @@ class RollbackDetector:
         env.transport.run_in_thread(lambda: self._write(marks), done)
 
     def _write(self, marks: DiskMarks) -> bool:
-        disk, version = self._env.store.disk, versions.DISK_MARKS.since
+        disk, version = self._env.store.disk, versions.DISK_MARKS.newest
         try:
             write_checked(
                 disk, self._path, kind=MARKS_NAME, version=version, body=to_builtins(marks)

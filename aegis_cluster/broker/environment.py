@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster import versions
 from aegis_cluster.broker.network.links import PeerCall
 from aegis_cluster.broker.network.transport import PeerKey
 from aegis_cluster.config import NodeAddress, peers_endpoint
@@ -179,13 +178,10 @@ class Environment:
         """Return the next shard of a third node, if we have no link to this one."""
         if key.node == self.context.me.node or self.links.is_up(key):
             return None
-        # Nodes of older releases cannot relay.
         thirds = [
             third
             for third in self.links.connected_peers()
             if third.node not in (key.node, self.context.me.node)
-            and (hello := self.links.greeting(third)) is not None
-            and hello.newest >= versions.LIVENESS.since
         ]
         self._relays += 1
         return thirds[self._relays % len(thirds)] if thirds else None

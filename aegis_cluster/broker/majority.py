@@ -8,7 +8,6 @@ from aegis_cluster.cluster.internal_logs import (
     is_left_out,
     metadata_members,
     replica_nodes,
-    voters_follow_cluster_size,
 )
 from aegis_cluster.ids import METADATA_LOG, METADATA_VOTERS, NodeId
 
@@ -56,11 +55,11 @@ def _voters(env: Environment) -> list[NodeId]:
         voters = partition.replica.membership.voters
         if voters and partition.replica.log.last_index:
             return sorted({member.node for member in voters})
-    if voters_follow_cluster_size(table):
+    if table.nodes:
         return replica_nodes(table)
     if env.context.book is not None and env.context.book.voters:
         return list(env.context.book.voters)
-    return sorted(table.nodes or env.addresses)[:METADATA_VOTERS]
+    return sorted(env.addresses)[:METADATA_VOTERS]
 
 
 def node_name(env: Environment, node: NodeId) -> str:

@@ -297,7 +297,7 @@ class Shard:
         self.transactions = TransactionRequests(env, self.producer_ids)
         FeedRequests(env, clients)
         self.events = EventRequests(env, clients, self.admission.admit)
-        self.event_tables = TableMaintenance(env, lambda: finalizing.release)
+        self.event_tables = TableMaintenance(env)
         self.backups = Backups(env, self.manager, clients, controller, remote_reads)
         InventoryRequests(env, lambda: metadata.is_fresh and not self.backend.waiting())
         RecoveryRequests(env, controller, self.manager, copies)
@@ -319,7 +319,7 @@ class Shard:
         gateway = GatewayWatch(env, self.liveness)
         relay.register(env)
         self.leadership = Leadership(env, self.disks, self.liveness)
-        moves.register(env, controller, finalizing, self.leadership, self.manager.pace)
+        moves.register(env, controller, self.leadership, self.manager.pace)
         StatusRequests(
             env, finalizing, self.violations, self.scrub, self.compaction, self.manager, gateway
         )

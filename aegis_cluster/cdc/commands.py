@@ -102,10 +102,6 @@ async def command(engine: StreamingEngine, feed: str, what: str, table: str = ""
     if what == STOP:
         messages.append(Message(key=key, payload=None))
     await engine.publish_many(topic, messages)
-    has_both = topic != TOPIC and TOPIC in engine.cluster.metadata.topics
-    if has_both and not await newest(engine, STATUS, feed):  # its connector may be of release 0.2
-        with contextlib.suppress(Forbidden):
-            await engine.publish_many(TOPIC, messages)
     return name
 
 

@@ -24,7 +24,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
@@ -147,9 +146,6 @@ class Connector:
         self._tracker = tracker or ColumnFilter(info.name, {})
         self.edits = edits or ConnectorEdits(engine, ConnectorPlanner(source, {}), info)
         source.on_tables = self._take_tables
-        if hasattr(source, "may_use"):
-            cluster = engine.cluster
-            source.may_use = lambda new: versions.supports_feature(new, cluster.metadata.release)
         self.checkpoints = Checkpoints(engine, source, info.name, self._tracker)
         if hasattr(source, "is_checkpoint_wanted"):
             source.is_checkpoint_wanted = self.checkpoints.is_wanted

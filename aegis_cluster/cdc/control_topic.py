@@ -1,7 +1,7 @@
 """Stores what CDC connectors know about their feeds (change topics) in small compacted topics.
 
 Feeds share the topic `aegis.cdc`, until `separate` gives one its own, so that ACLs can keep their
-users apart. Programs of release 0.2 know only the shared one.
+users apart.
 
 The key of a message is its kind, a slash, and a name that begins with the change feed's. Readers
 pass over kinds that they do not know, and over what a feed's own topic says about other feeds.

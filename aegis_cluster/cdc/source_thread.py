@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.progress import SnapshotProgress
     from aegis_cluster.cdc.source import BatchBoundary
-    from aegis_cluster.versions import FormatFeature
 
 IDLE_S: Final = 0.5
 """A `read` without changes returns after this time, in seconds."""
@@ -89,8 +88,6 @@ class SourceThread(Generic[D]):
         """Problems that last, by subject. The connector shows them in its state and metrics."""
         self.signal_tables: set[str] = set()
         """The full names of the tables of which a snapshot needs only one row; see `signals`."""
-        self.may_use: Callable[[FormatFeature], bool] = lambda _: True
-        """Whether the cluster is finalized for a format. The connector replaces it."""
         self.is_checkpoint_wanted: Callable[[], bool] = lambda: False
         """Whether a `read` without changes should return soon. The connector replaces it."""
         self._thread: ThreadPoolExecutor | None = None

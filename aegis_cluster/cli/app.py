@@ -173,10 +173,7 @@ SECTIONS: Final = {
     },
 }
 """The commands under their headings in the help, each with its import path and its summary."""
-COMMANDS: Final = {
-    **{name: entry for section in SECTIONS.values() for name, entry in section.items()},
-    "subscription": ("consumers.subscription_commands:subscription", ""),  # an earlier name
-}
+COMMANDS: Final = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
 
 def _show_version(context: click.Context, _: click.Parameter, is_asked: bool) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.errors import AegisError, UnsupportedVersion
+from aegis_cluster.errors import AegisError
 from aegis_cluster.wire.audit_trail import AuditQueue, event_of
 from aegis_cluster.wire.messages.audit import RecordAudit
 
@@ -53,8 +53,6 @@ class Auditor:
     async def _hand_over(self, entries: list[AuditEntry]) -> bool:
         try:
             await self._cluster.ask_any(RecordAudit(entries), self._cluster.now() + ANSWER_S)
-        except UnsupportedVersion:
-            pass  # a cluster with a node of release 0.2 has no audit topic
         except AegisError:
             return False
         return True

@@ -31,7 +31,7 @@ from aegis_cluster.basics.text.passwords import without_passwords
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.outputs import OutputTopics
-from aegis_cluster.errors import AegisError, Forbidden, UnsupportedVersion
+from aegis_cluster.errors import AegisError, Forbidden
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, REPORT_NAMES_MAX, REPORT_TEXT_CHARS_MAX
 from aegis_cluster.wire.messages.reports import ConsumerIdentity, Report, ReportedError, SendReport
 
@@ -199,8 +199,7 @@ class Reporter:
         except AegisError as error:
             self._is_cluster_unreachable = is_transient(error)
             if not self._is_cluster_unreachable:
-                is_usual = isinstance(error, Forbidden | UnsupportedVersion)
-                is_news = not is_usual and consumer.refused_until < 0
+                is_news = not isinstance(error, Forbidden) and consumer.refused_until < 0
                 text = "The %s %s is missing in the monitoring. %s"
                 kind, topic, name = request.subject
                 log.log(

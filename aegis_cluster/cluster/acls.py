@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from aegis_cluster import versions
 from aegis_cluster.cluster.metadata import ChangeGrants, ChangeRules, SetMode
 from aegis_cluster.errors import Refused
 from aegis_cluster.limits import RULES_MAX
@@ -55,7 +54,6 @@ def change_rules(
     gone = tuple(rule for rule in dict.fromkeys(removed) if rule in rules and rule not in staying)
     if not new and not gone:
         return None
-    _require_release(table)
     if len(rules) + len(new) - len(gone) > RULES_MAX:
         raise Refused(
             f"Cannot add the ACLs: a cluster is limited to {RULES_MAX} ACLs. Replace some"
@@ -74,8 +72,6 @@ def change_grants(
     table: MetadataTable, added: Sequence[Grant], removed: Sequence[Grant]
 ) -> ChangeGrants | None:
     """Record and forget grants. Returns None if nothing changes. Raises `Refused`."""
-    if not versions.supports_feature(versions.GRANTS, table.release):
-        raise versions.not_finalized("ACL presets", table.release)
     new = tuple(grant for grant in dict.fromkeys(added) if grant not in table.grants)
     gone = tuple(grant for grant in dict.fromkeys(removed) if grant in table.grants)
     if not all(grant.can_be_recorded for grant in new):
@@ -95,7 +91,6 @@ def set_mode(
     `Refused`."""
     if mode is table.acls.mode:
         return None
-    _require_release(table)
     if mode is Mode.ENFORCE and key_users is None and not without_keys:
         raise Refused(
             "This cluster has no keys, so it cannot tell its native clients apart, and each of them"
@@ -113,8 +108,3 @@ def _locked_out(what: str) -> Refused:
         " that permission to a user whose key the nodes accept, and which is no gateway's: `aegis"
         " acl add --user NAME --allow all --cluster`."
     )
-
-
-def _require_release(table: MetadataTable) -> None:
-    if not versions.supports_feature(versions.ACLS, table.release):
-        raise versions.not_finalized("ACLs", table.release)

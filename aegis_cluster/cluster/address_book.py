@@ -21,8 +21,7 @@ class AddressBook(msgspec.Struct, frozen=True):
     name: that of the node that keeps it.
     listed: the addresses of other nodes that its file had.
     nodes: all that it has heard of, itself and removed ones too; None: the address is unknown.
-    voters: those that should vote on the cluster view (the list of live nodes); empty until the
-        upgrade to release 0.3 is finalized.
+    voters: those that should vote on the cluster view (the list of live nodes), if known.
     """
 
     name: str

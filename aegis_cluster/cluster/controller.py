@@ -41,7 +41,6 @@ from aegis_cluster.errors import (
 from aegis_cluster.ids import AUDIT_TOPIC, DELAYED_TOPIC, INTERNAL_TOPICS, SCHEMAS_TOPIC
 from aegis_cluster.limits import (
     BATCH_BYTES_MAX,
-    FILE_NAME_BYTES_MAX,
     INTERNAL_PARTITIONS,
     PRODUCER_ID_BLOCK,
     REPLICATION_FACTOR_MAX,
@@ -59,7 +58,6 @@ from aegis_cluster.wire.topic_rules import (
     check_schemas_topic,
     check_settings,
     check_topic_name,
-    check_underscores,
     no_remote_storage_error,
 )
 
@@ -71,23 +69,13 @@ if TYPE_CHECKING:
 DEFAULT_REPLICATION: Final = 3
 
 
-def register_node(
-    table: MetadataTable, info: NodeInfo, noted: int = versions.FIRST
-) -> RegisterNode | ReplaceMember | None:
+def register_node(table: MetadataTable, info: NodeInfo) -> RegisterNode | ReplaceMember | None:
     """Return the command that registers a node, or None if the table already has the same data.
-
-    noted: the release of the node's data, for a node that has not read the table yet.
 
     Raises `WrongCluster` for a node that was removed.
     """
     if info.node in table.removed:
         raise removed_node_error(table.removed[info.node])
-    if not versions.supports_feature(versions.RACKS, max(table.release, noted)):
-        info = replace(info, rack="")
-    if not versions.supports_feature(versions.ACLS, max(table.release, noted)):
-        info = replace(info, gateway_key="")
-    if not versions.supports_feature(versions.BROKER_ADDRESSES, max(table.release, noted)):
-        info = replace(info, listeners=None)
     known = table.nodes.get(info.node)
     if known == info:
         return None
@@ -134,12 +122,9 @@ def create_topic(
     """
     check_topic_name(name)
     check_settings(name, settings)
-    release = table.release
     if settings.is_tiered:
         _check_tiering(name, role_of(name, token, settings), has_remote_storage=has_remote_storage)
     settings = replace(settings, was_tiered=settings.is_tiered)
-    _check_configs(settings, release)
-    check_underscores(name, release)
     count = 1 if partitions is None else partitions
     default = min(
         DEFAULT_REPLICATION, max(1, initial_size - len(table.removed), len(table.hosting_nodes()))
@@ -153,15 +138,10 @@ def create_topic(
     check_schemas_topic(name, count, settings)
     if replicas is None:
         _check_registered(table, name, factor)
-    _check_folders(table, name, 0, count, release)
     infos = new_partitions(table, count, factor, down)
-    random_id = b""
-    if token and versions.supports_feature(versions.RANDOM_TOPIC_IDS, release):
-        random_id = _random_id(token, infos[0].log_id)
-    # `epoch_base` is added to Raft terms to make Kafka's leader epochs.
-    if boundaries and not versions.supports_feature(versions.GROWTH, release):
-        raise versions.not_finalized("Copies of topics that have grown", release)
+    random_id = _random_id(token, infos[0].log_id) if token else b""
     grown = growth.restored(boundaries, count)
+    # `epoch_base` is added to Raft terms to make Kafka's leader epochs.
     return CreateTopic(TopicInfo(name, settings, infos, token, random_id, table.epoch_base, grown))
 
 
@@ -213,8 +193,6 @@ def alter_topic(
     check_settings(name, settings)
     if settings.is_tiered and not info.settings.is_tiered:
         _check_tiering(name, info.role, has_remote_storage=has_remote_storage)
-    release = table.release
-    _check_configs(settings, release)
     have = len(info.partitions)
     want = have if partitions is None else partitions
     factor = info.replication_factor if replicas is None else replicas
@@ -253,7 +231,6 @@ def alter_topic(
         return None
     added: tuple[PartitionInfo, ...] = ()
     if want > have:
-        _check_folders(table, name, have, want - have, release)
         added = new_partitions(table, want - have, factor, down, moved or info.partitions)
     return AlterTopic(name, settings, have if added else 0, _placements(added), _placements(moved))
 
@@ -271,23 +248,6 @@ def _check_registered(table: MetadataTable, name: str, replicas: int) -> None:
         )
 
 
-def has_cut_folders(table: MetadataTable, topic: str, first: int, count: int) -> bool:
-    """Whether new partitions get shortened folder names, which release 0.1 cannot open."""
-    longest = f"{topic}-{first + count - 1}-g{table.next_log_id + count - 1}"
-    return count > 0 and len(longest) > FILE_NAME_BYTES_MAX
-
-
-def _check_folders(table: MetadataTable, topic: str, first: int, count: int, release: int) -> None:
-    if has_cut_folders(table, topic, first, count) and not versions.supports_feature(
-        versions.LONG_TOPICS, release
-    ):
-        raise InvalidTopic(
-            f"{topic!r} is too long for release {versions.name_of(release)}, to which nodes"
-            " may go back. Choose a shorter name, or run `aegis cluster finalize` first.",
-            topic=topic,
-        )
-
-
 def _check_tiering(name: str, role: Role, *, has_remote_storage: bool) -> None:
     if role is not USER:
         raise InvalidTopic(
@@ -296,15 +256,6 @@ def _check_tiering(name: str, role: Role, *, has_remote_storage: bool) -> None:
         )
     if not has_remote_storage:
         raise no_remote_storage_error(name)
-
-
-def _check_configs(settings: TopicSettings, release: int) -> None:
-    if settings.needs_tiering and not versions.supports_feature(versions.TIERED_STORAGE, release):
-        raise versions.not_finalized("Remote storage and local retention", release)
-    if settings.is_importing and not versions.supports_feature(versions.IMPORTS, release):
-        raise versions.not_finalized("Imports from Kafka", release)
-    if settings.kafka_configs and not versions.supports_feature(versions.KAFKA_CONFIGS, release):
-        raise versions.not_finalized("Kafka's configs", release)
 
 
 def _user_topic(table: MetadataTable, name: str) -> TopicInfo:
@@ -337,8 +288,6 @@ def internal_topic(
         return None
     settings = TopicSettings()
     if name == DELAYED_TOPIC:
-        if not versions.supports_feature(versions.DELAYED_MESSAGES, table.release):
-            raise versions.not_finalized("Delayed messages", table.release)
         settings = TopicSettings(max_message_bytes=BATCH_BYTES_MAX)  # that of their topic applies
     awaited = set(range(1, initial_size + 1)) - table.nodes.keys() - table.removed.keys()
     nodes = len(table.hosting_nodes())
@@ -362,8 +311,7 @@ def delete_topic(table: MetadataTable, name: str, seen_term: int = 0) -> DeleteT
             " ids of its schemas. Delete subjects through the registry."
         )
     # A later topic of this name needs higher leader epochs, so the base of these rises.
-    has_bases = versions.supports_feature(versions.EPOCH_BASES, table.release)
-    return DeleteTopic(name, base_after(table, info, seen_term) if has_bases else 0)
+    return DeleteTopic(name, base_after(table, info, seen_term))
 
 
 def assign_replicas(

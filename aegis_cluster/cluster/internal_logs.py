@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.cluster.metadata import AlterTopic, Placement
 from aegis_cluster.cluster.placement import resize
 from aegis_cluster.ids import INTERNAL_TOPICS, METADATA_VOTERS
@@ -28,15 +27,10 @@ if TYPE_CHECKING:
 USUAL_MAX: Final = 5
 
 
-def voters_follow_cluster_size(table: MetadataTable) -> bool:
-    """Whether the own logs may have more than three members, which release 0.2 does not expect."""
-    return versions.supports_feature(versions.RESIZED_INTERNAL_LOGS, table.release)
-
-
 def size_for(table: MetadataTable, nodes: int) -> int:
     """Return the number of replicas of the cluster's own logs on so many nodes."""
-    if nodes <= METADATA_VOTERS or not voters_follow_cluster_size(table):
-        return min(nodes, METADATA_VOTERS)
+    if nodes <= METADATA_VOTERS:
+        return nodes
     most = USUAL_MAX if nodes <= USUAL_MAX + 1 else max(USUAL_MAX, _widest(table))
     count = min(nodes, most)
     return count if count % 2 else count - 1
@@ -66,7 +60,7 @@ def replica_nodes(table: MetadataTable, first: Iterable[NodeId] = ()) -> list[No
 def is_left_out(table: MetadataTable, node: NodeId) -> bool:
     """Whether the table knows the node, and wants no replica of `__cluster` on it."""
     is_known = node in table.nodes or node in table.removed
-    return is_known and voters_follow_cluster_size(table) and node not in replica_nodes(table)
+    return is_known and node not in replica_nodes(table)
 
 
 def metadata_members(now: Collection[Member], table: MetadataTable) -> list[Member]:
@@ -78,11 +72,7 @@ def metadata_members(now: Collection[Member], table: MetadataTable) -> list[Memb
     """
     members = {member.node: member for member in now}
     nodes = sorted(members)
-    if voters_follow_cluster_size(table):
-        wanted = replica_nodes(table, members)
-    else:
-        wanted = [*nodes, *sorted(table.nodes.keys() - members.keys())]
-        wanted = wanted[: max(len(nodes), METADATA_VOTERS)]
+    wanted = replica_nodes(table, members)
     if not wanted or (len(wanted) == 2 and len(nodes) == 1 and nodes[0] in wanted):
         wanted = nodes
     return sorted(table.nodes[n].member if n in table.nodes else members[n] for n in wanted)
@@ -96,11 +86,7 @@ def to_resize(table: MetadataTable) -> Iterator[tuple[TopicInfo, int]]:
     if nodes:
         for topic in [table.topics[name] for name in sorted(table.own_topics)]:
             counts = {len(partition.replicas) for partition in topic.partitions}
-            if topic.name in INTERNAL_TOPICS:
-                wanted = size
-            elif not voters_follow_cluster_size(table):
-                continue
-            elif max(counts) > nodes:
+            if topic.name in INTERNAL_TOPICS or max(counts) > nodes:
                 wanted = size
             elif topic.role.replicas == "cluster":
                 wanted = max(size, *counts)

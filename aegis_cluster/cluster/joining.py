@@ -13,7 +13,6 @@ from collections.abc import Container, Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from aegis_cluster import versions
 from aegis_cluster.config import is_loopback, port_span
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import NodeId
@@ -33,14 +32,12 @@ def admitted(
     reserved: Iterable[NodeId] = (),
     unstarted: Iterable[NodeInfo] = (),
 ) -> NodeInfo:
-    """Return the node with its id. Raises `ConfigError`, `UnsupportedVersion`.
+    """Return the node with its id. Raises `ConfigError`.
 
     running: the nodes that answer.
     reserved: ids of nodes that may not have registered yet.
     unstarted: the initial members that never have.
     """
-    if not versions.supports_feature(versions.MOVES, table.release):
-        raise versions.not_finalized("New nodes", table.release)
     nodes = [*table.nodes.values(), *unstarted]
     known = next((info for info in nodes if info.name == wanted.name), None)
     if known is None and replaces:

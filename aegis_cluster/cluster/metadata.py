@@ -73,7 +73,7 @@ class ChangeGrowth(Command, frozen=True, tag="change_growth"):
     name: str
     growth: Growth
     added: tuple[Placement, ...] = ()
-    version = versions.GROWTH.since
+    version = 7
 
 
 class DeleteTopic(Command, frozen=True, tag="delete_topic"):
@@ -89,7 +89,7 @@ class DeleteTopic(Command, frozen=True, tag="delete_topic"):
 
     @property
     def version(self) -> int:
-        return versions.EPOCH_BASES.since if self.epoch_base else versions.FIRST
+        return 4 if self.epoch_base else 1
 
 
 class AssignReplicas(Command, frozen=True, tag="place_replicas"):
@@ -120,12 +120,12 @@ class SetUser(Command, frozen=True, tag="set_user"):
     """Adds a user, or replaces the one with its name."""
 
     user: User
-    version = versions.USERS.since
+    version = 2
 
 
 class RemoveUser(Command, frozen=True, tag="remove_user"):
     name: str
-    version = versions.USERS.since
+    version = 2
 
 
 class ChangeTokens(Command, frozen=True, tag="change_tokens"):
@@ -133,7 +133,7 @@ class ChangeTokens(Command, frozen=True, tag="change_tokens"):
 
     added: tuple[Token, ...]
     removed: tuple[str, ...]
-    version = versions.TOKENS.since
+    version = 3
 
 
 class NodeState(StrEnum):
@@ -153,14 +153,14 @@ class SetNodeState(Command, frozen=True, tag="set_node_state"):
 
     node: NodeId
     state: NodeState
-    version = versions.MOVES.since
+    version = 3
 
 
 class RemoveNode(Command, frozen=True, tag="remove_node"):
     """Removes a node for good. Its id is never used again."""
 
     node: NodeId
-    version = versions.MOVES.since
+    version = 3
 
 
 class MoveReplicas(Command, frozen=True, tag="move_replicas"):
@@ -172,12 +172,12 @@ class MoveReplicas(Command, frozen=True, tag="move_replicas"):
 
     begun: tuple[Placement, ...]
     ended: tuple[LogId, ...] = ()
-    version = versions.MOVES.since
+    version = 3
 
 
 class SetRebalancing(Command, frozen=True, tag="set_rebalancing"):
     is_on: bool
-    version = versions.MOVES.since
+    version = 3
 
 
 class SetMoveRate(Command, frozen=True, tag="set_move_rate"):
@@ -187,7 +187,7 @@ class SetMoveRate(Command, frozen=True, tag="set_move_rate"):
     """
 
     rate: int
-    version = versions.MOVES.since
+    version = 3
 
 
 class Recovery(NamedTuple):
@@ -213,56 +213,56 @@ class Recover(Command, frozen=True, tag="recover"):
 
     recoveries: tuple[Recovery, ...]
     moved: tuple[Placement, ...]
-    version = versions.RECOVERIES.since
+    version = 3
 
 
 class ChangeRules(Command, frozen=True, tag="change_rules"):
     added: tuple[Rule, ...]
     removed: tuple[Rule, ...]
-    version = versions.ACLS.since
+    version = 3
 
 
 class SetMode(Command, frozen=True, tag="set_mode"):
     mode: Mode
-    version = versions.ACLS.since
+    version = 3
 
 
 class ChangeGrants(Command, frozen=True, tag="change_grants"):
     added: tuple[Grant, ...]
     removed: tuple[Grant, ...]
-    version = versions.GRANTS.since
+    version = 4
 
 
 class RevokeKeys(Command, frozen=True, tag="revoke_keys"):
     user: str
     keys: tuple[str, ...]
-    version = versions.GRANTS.since
+    version = 4
 
 
 class IssueKey(Command, frozen=True, tag="issue_key"):
     user: str
     public: str
-    version = versions.ISSUED_KEYS.since
+    version = 5
 
 
 class SetQuotas(Command, frozen=True, tag="set_quotas"):
     """Replaces the quotas of these entities. One without any rate is removed."""
 
     quotas: tuple[Quota, ...]
-    version = versions.QUOTAS.since
+    version = 3
 
 
 class SetLastBackup(Command, frozen=True, tag="set_last_backup"):
     """Records the point in time that a finished backup has captured."""
 
     time_ms: int
-    version = versions.LAST_BACKUP.since
+    version = 4
 
 
 class NoteFailedBackup(Command, frozen=True, tag="note_failed_backup"):
     """Records that a backup has ended with an error."""
 
-    version = versions.FAILED_BACKUPS.since
+    version = 6
 
 
 _KINDS: Final = {kind.__struct_config__.tag: kind for kind in Command.__subclasses__()}

@@ -17,7 +17,6 @@ from collections import Counter
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster import versions
 from aegis_cluster.cluster.metadata import (
     MoveReplicas,
     NodeState,
@@ -28,7 +27,7 @@ from aegis_cluster.cluster.metadata import (
     SetNodeState,
     SetRebalancing,
 )
-from aegis_cluster.errors import ConfigError, NotEnoughReplicas, Refused, UnsupportedVersion
+from aegis_cluster.errors import ConfigError, NotEnoughReplicas, Refused
 from aegis_cluster.limits import REPLICATION_FACTOR_MAX
 from aegis_cluster.raft.quorum import quorum_size
 from aegis_cluster.wire.messages.moves import ROWS_MAX, Refusal
@@ -46,16 +45,6 @@ BEGUN_AT_ONCE: Final = 500
 NAMED_MAX: Final = 5
 
 # ---- what an operator asks for
-
-
-def require_finalized(table: MetadataTable, down: Iterable[NodeId] = ()) -> None:
-    """Raise `UnsupportedVersion` while nodes may go back to a release without moves."""
-    if versions.supports_feature(versions.MOVES, table.release):
-        return
-    error = versions.not_finalized("Moves of replicas and states of nodes", table.release)
-    lost = " ".join(f"--without {table.nodes[node].name}" for node in sorted(down))
-    way = f" If a node is permanently lost: `aegis cluster finalize {lost}`." if lost else ""
-    raise UnsupportedVersion(f"{error}{way}")
 
 
 def named(nodes: Collection[NodeInfo], name: str) -> NodeInfo | None:
@@ -90,7 +79,6 @@ def change_node(
 
     Raises `Refused`.
     """
-    require_finalized(table)
     info = node_named(table, name)
     node = info.node
     name = info.name
@@ -195,14 +183,12 @@ def led_only_by(table: MetadataTable, node: NodeId) -> list[str]:
 
 
 def set_rebalancing(table: MetadataTable, *, is_on: bool) -> SetRebalancing | None:
-    require_finalized(table)
     return None if table.is_rebalancing == is_on else SetRebalancing(is_on)
 
 
 def set_rate(table: MetadataTable, rate: int) -> SetMoveRate | None:
     if table.move_rate == rate:
         return None
-    require_finalized(table)
     return SetMoveRate(rate)
 
 
@@ -245,7 +231,6 @@ def reassign(
     table: MetadataTable, assignments: Sequence[Assignment], *, may_resize: bool = True
 ) -> Reassignment:
     """Move partitions to the nodes that an operator has chosen. Each is refused by itself."""
-    require_finalized(table)
     begun: dict[LogId, tuple[Member, ...]] = {}
     results: list[list[str]] = []
     for wanted in assignments:

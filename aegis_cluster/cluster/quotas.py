@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from aegis_cluster import versions
 from aegis_cluster.cluster.metadata import SetQuotas
 from aegis_cluster.errors import Refused
 from aegis_cluster.limits import QUOTAS_MAX
@@ -19,8 +18,6 @@ if TYPE_CHECKING:
 def change_quotas(table: MetadataTable, changes: Sequence[QuotaChange]) -> SetQuotas | None:
     """Return the command that changes the quotas; None if nothing would change. Raises
     `Refused`."""
-    if not versions.supports_feature(versions.QUOTAS, table.release):
-        raise versions.not_finalized("Quotas", table.release)
     after: dict[Entity, Quota] = {}
     for entity, direction, rate in changes:
         if entity == Entity(None, None) or entity.user == "":

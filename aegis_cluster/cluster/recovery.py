@@ -105,7 +105,7 @@ def new_start(
         if command is not None:
             table.apply(LogIndex(table.index + 1), command)
 
-    apply(Finalize(versions.RECOVERIES.since))  # rules out a downgrade to before recoveries
+    apply(Finalize(versions.FLOOR))  # the table may be from before its node was upgraded
     for node in sorted(table.nodes.keys() & given_up):
         apply(RemoveNode(node))
     if given_up:  # what was planned for the larger cluster could not end, nor be taken back

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from aegis_cluster import versions
 from aegis_cluster.cluster.metadata import ChangeTokens, IssueKey, RemoveUser, RevokeKeys, SetUser
 from aegis_cluster.errors import Refused
 from aegis_cluster.limits import KEYS_PER_LIST_MAX, REVOKED_KEYS_MAX, TOKENS_MAX, USERS_MAX
@@ -19,8 +18,6 @@ if TYPE_CHECKING:
 def set_user(table: MetadataTable, user: User, *, replace: bool) -> SetUser | None:
     """Add a user, or replace it. Returns None for a repeated request, which has the same salts.
     Raises `Refused`."""
-    if not versions.supports_feature(versions.USERS, table.release):
-        raise versions.not_finalized("Users", table.release)
     known = table.users.get(user.name)
     if known == user:
         return None
@@ -46,8 +43,6 @@ def remove_user(table: MetadataTable, name: str) -> RemoveUser:
 
 def revoke_keys(table: MetadataTable, user: str, keys: Sequence[str]) -> RevokeKeys | None:
     """Revoke public keys. Returns None for a repeated request. Raises `Refused`."""
-    if not versions.supports_feature(versions.GRANTS, table.release):
-        raise versions.not_finalized("Revoked keys", table.release)
     new = tuple(sorted({*keys} - table.revoked_keys.keys()))
     if len(table.revoked_keys) + len(new) > REVOKED_KEYS_MAX:
         raise Refused(
@@ -59,8 +54,6 @@ def revoke_keys(table: MetadataTable, user: str, keys: Sequence[str]) -> RevokeK
 
 def issue_key(table: MetadataTable, user: str, public: str) -> IssueKey | None:
     """Accept a public key. Returns None for a repeated request. Raises `Refused`."""
-    if not versions.supports_feature(versions.ISSUED_KEYS, table.release):
-        raise versions.not_finalized("Credentials", table.release)
     if public in table.revoked_keys or table.issued_keys.get(public, user) != user:
         raise Refused("This key was issued before. Make another one.")
     if public in table.issued_keys:
@@ -75,8 +68,6 @@ def issue_key(table: MetadataTable, user: str, public: str) -> IssueKey | None:
 def add_token(table: MetadataTable, token: Token) -> ChangeTokens | None:
     """Add a token. Expired ones are removed first. Returns None for a repeated request. Raises
     `Refused`."""
-    if not versions.supports_feature(versions.TOKENS, table.release):
-        raise versions.not_finalized("Tokens", table.release)
     if token.user not in table.users:
         raise Refused(f"There is no user {token.user!r}. `aegis user add` adds one.")
     if token.id in table.tokens:

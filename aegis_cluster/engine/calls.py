@@ -457,7 +457,7 @@ class EngineCalls:
         expires: a duration from now or a `datetime`, after which no attempt begins.
         max_deliveries, time_limit, retry_delay: replace those of the worker for this task.
 
-        Raises the errors of `publish`, `ConfigError`, and `UnsupportedVersion` before `finalize`.
+        Raises the errors of `publish`, and `ConfigError`.
         """
         from aegis_cluster.client.tasks.enqueueing import TaskNaming, enqueue
 

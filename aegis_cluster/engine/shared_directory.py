@@ -55,7 +55,7 @@ PROBE_S: Final = 2.5
 """The pause between probes of the server, and the time that it has to answer one."""
 _SOCKETS: Final = ("control", "data")
 
-log = logging.getLogger("aegis_cluster.shared_directory")
+log = logging.getLogger(__name__)
 
 _IN_USE: Final[set[str]] = set()
 """The paths by which this process reaches the sockets of shared directories."""

@@ -24,7 +24,6 @@ from pathlib import Path
 from typing import (
     TYPE_CHECKING,
     Any,
-    ClassVar,
     Final,
     Literal,
     Self,
@@ -33,7 +32,6 @@ from typing import (
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import raise_unreported
 from aegis_cluster.basics.concurrency.tasks import Tasks
-from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.basics.payload_types import NO_TYPE
 from aegis_cluster.client.fixed_arguments import copies_args, shallow_copy
@@ -77,16 +75,9 @@ FORKED_CONNECT_S: Final = 1.0
 """Seconds that a forked process waits for its first answer, before it goes on without."""
 
 
-class StreamingEngine(EngineCalls, LegacyMethods):
+class StreamingEngine(EngineCalls):
     """The connection of an application to its cluster, made by `open` or `connect`. An async
     context manager for one event loop."""
-
-    _EARLIER: ClassVar = {
-        "background": "session.background",
-        "forget": "session.users.discard",
-        "go_back": "_go_back",
-        "started": "session.users.add",
-    }
 
     def __init__(
         self,
@@ -488,7 +479,7 @@ class StreamingEngine(EngineCalls, LegacyMethods):
                     self.cluster, archive, timeout_s=timeout_s, full=full, on_progress=on_progress
                 )
         except Exception:
-            await note_failed(self.cluster)
+            await note_failed(self.cluster, timeout_s)
             raise
         await note_finished(self.cluster, manifest, timeout_s)
         return await asyncio.to_thread(summary_of, manifest)

@@ -11,13 +11,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from aegis_cluster import versions
 from aegis_cluster.basics.fingerprints.walker import VERSION
 from aegis_cluster.client.user_functions import call_sync, discard_result, keep_result
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
 from aegis_cluster.event.fingerprint import code_of
 from aegis_cluster.event.model import Event, OwnedEvents
-from aegis_cluster.event.state import feature_for, packed
+from aegis_cluster.event.state import packed
 from aegis_cluster.wire.copies import copy_value
 
 if TYPE_CHECKING:
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
 
 SNAPSHOT_TYPE: Final = "Snapshot"
 PACKED_SNAPSHOT_TYPE: Final = "PackedSnapshot"
-"""A snapshot whose state cannot be stored as JSON. Release 0.1 ignores events of this type."""
+"""A snapshot whose state cannot be stored as JSON."""
 _MIXED: Final = f"{VERSION}mixed"
 """The fingerprint of a state that two versions of the code have computed, and that fits neither."""
 DECISION_TYPE: Final = "Decided"
@@ -36,7 +35,7 @@ DECISION_TYPE: Final = "Decided"
 CONDITION_TYPE: Final = "Expected"
 """The placeholder event of a partition in which an append only checks versions."""
 
-log = logging.getLogger("aegis_cluster.event.store")  # programs configure it by this name
+log = logging.getLogger(__name__)
 
 
 class AggregateSnapshot(NamedTuple):
@@ -120,17 +119,13 @@ def definition_of(inputs: SnapshotInputs, base: AggregateSnapshot | None = None)
 
 
 class FrozenAggregate(NamedTuple):
-    """The state of an aggregate at one moment, in the form in which a snapshot stores it.
-
-    has_new_types: whether it needs the format feature `versions.STORED_TYPES`.
-    """
+    """The state of an aggregate at one moment, in the form in which a snapshot stores it."""
 
     kind: type[AggregateRoot]
     version: int
     subject: str | None
     event_type: str
     state: Any
-    has_new_types: bool
 
     @classmethod
     def of(cls, aggregate: AggregateRoot) -> FrozenAggregate:
@@ -143,9 +138,8 @@ class FrozenAggregate(NamedTuple):
         kept = packed(state, f"The state of {kind.__name__}")
         frozen = partial(cls, kind, aggregate.version, aggregate.subject)
         if isinstance(kept, str):
-            return frozen(SNAPSHOT_TYPE, copy_value(state), False)
-        has_new_types = feature_for(state) is versions.STORED_TYPES
-        return frozen(PACKED_SNAPSHOT_TYPE, b64encode(kept).decode(), has_new_types)
+            return frozen(SNAPSHOT_TYPE, copy_value(state))
+        return frozen(PACKED_SNAPSHOT_TYPE, b64encode(kept).decode())
 
     def event(self, definition: Mapping[str, str], subjects: Iterable[str] | None) -> Event:
         data = {

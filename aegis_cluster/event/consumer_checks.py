@@ -26,7 +26,7 @@ CHECK_INTERVAL_S: Final = 1.0
 CHECK_TIMEOUT_S: Final = 1.0
 _PREFIX: Final = "events-"
 
-log = logging.getLogger("aegis_cluster.event.consumer")
+log = logging.getLogger(__name__)
 
 
 class ConsumerChecks:

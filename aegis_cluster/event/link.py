@@ -31,7 +31,6 @@ from aegis_cluster.errors import (
     RequestTimeout,
     StreamHeld,
     TopicNotFound,
-    UnsupportedVersion,
 )
 from aegis_cluster.event.pages import Decoded, FrameDecoder, StreamPage, batches_from, page_from
 from aegis_cluster.event.shared_requests import SharedRequests
@@ -40,7 +39,7 @@ from aegis_cluster.limits import KIB, MIB, STREAM_NAME_CHARS_MAX
 from aegis_cluster.wire.batch import BatchBuilder
 from aegis_cluster.wire.event_frames import read_annotation
 from aegis_cluster.wire.layout import TRANSACTIONAL_BIT
-from aegis_cluster.wire.messages.base import Message, read, read_result
+from aegis_cluster.wire.messages.base import Message, read
 from aegis_cluster.wire.messages.events import (
     READS_MAX,
     Append,
@@ -61,7 +60,7 @@ from aegis_cluster.wire.messages.events import (
     StreamsListed,
     StreamsRead,
 )
-from aegis_cluster.wire.messages.records import FetchItem, FetchResult, FoundOffsets, ListOffsets
+from aegis_cluster.wire.messages.records import FetchItem, FetchResult
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
@@ -214,16 +213,10 @@ class EventStoreClient:
         self._cluster.note_stamp(self.topic, stamp)
 
     async def stamp_of(self, partition: int, deadline: float, seal: int = 0) -> Stamped:
-        """The highest stamp of a partition, and its end. A node before release 0.4 has no stamps;
-        its end is right as far as the clocks agree."""
+        """The highest stamp of a partition, and its end."""
 
         async def ask(leader: ShardAddress, log: LogId, until: float) -> Stamped:
-            with suppress(UnsupportedVersion):
-                return (await self._stamps.ask(leader, Seal(log, seal), until))[0]
-            results = (await self._request(leader, ListOffsets([log]), until))[0].results
-            return Stamped(
-                0, 0, read_result(FoundOffsets, next(iter(results), None)).high_watermark
-            )
+            return (await self._stamps.ask(leader, Seal(log, seal), until))[0]
 
         stamped = await self._ask_leader(partition, ask, deadline)
         self._note(stamped.stamp)
@@ -260,13 +253,11 @@ class EventStoreClient:
         return dict(zip(partitions, ends, strict=True))
 
     async def reserve(self, partition: int, hold_ms: int, deadline: float) -> int:
-        """Reserve a stamp; 0 at a node before release 0.4."""
+        """Reserve a stamp."""
 
         async def ask(leader: ShardAddress, log: LogId, until: float) -> int:
-            with suppress(UnsupportedVersion):
-                reservation = Reservation(log, self._seen, hold_ms)
-                return (await self._reservations.ask(leader, reservation, until))[0].stamp
-            return 0
+            reservation = Reservation(log, self._seen, hold_ms)
+            return (await self._reservations.ask(leader, reservation, until))[0].stamp
 
         return await self._ask_leader(partition, ask, deadline)
 
@@ -358,7 +349,7 @@ class EventStoreClient:
 
         try:
             found, data = await self._ask_leader(partition, ask, self._cluster.now() + 3 * TRY_S)
-        except (UnsupportedVersion, OffsetOutOfRange, RequestTimeout):
+        except (OffsetOutOfRange, RequestTimeout):
             return None, []
         return found, self._noted(batches_from(data, start.offset, FetchResult(0, 0, 0))[0])
 
@@ -368,13 +359,7 @@ class EventStoreClient:
         async def ask(leader: ShardAddress, log: LogId, until: float) -> StreamsListed:
             return (await self._request(leader, ListStreams(log, prefix, after, limit), until))[0]
 
-        try:
-            listed = await self._ask_leader(partition, ask, deadline)
-        except UnsupportedVersion as error:
-            raise UnsupportedVersion(
-                f"The leader of {self.topic}/{partition} cannot list streams. Run release 0.4 or a"
-                " later one on all nodes."
-            ) from error
+        listed = await self._ask_leader(partition, ask, deadline)
         self._note(listed.stamp)
         return listed
 

@@ -30,7 +30,6 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, cast
 
-from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.basics.options import invalid_option
@@ -63,7 +62,6 @@ from aegis_cluster.event.projections.base import (
     GET_STATE,
     Projection,
     StateProjection,
-    UnknownRelease,
 )
 from aegis_cluster.event.projections.continuity import ProjectionContinuity
 from aegis_cluster.event.projections.edits import EditRules, renaming_refusal
@@ -497,7 +495,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         self._writer.failed = {}
         while True:
             try:
-                is_next = await self._apply_as_allowed(events, begin, end)
+                is_next = await self._calls.retrying(self._writer.apply, events, begin, end)
             except RepeatTransaction:
                 continue
             except Exception:
@@ -533,29 +531,6 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
                 await self._store.engine.create_topic(self._dead_topic, partitions=1)
             await dead_letters.publish(self._store, self._dead_topic, self._projection.name, failed)
             await self._calls.retrying(self._writer.unsent.remove, failed)
-
-    async def _apply_as_allowed(
-        self, events: list[Event], begin: Checkpoint, end: Checkpoint
-    ) -> bool:
-        """Apply events, with states in a format that the cluster's release can read."""
-        projection = self._projection
-        cluster = self._store.engine.cluster
-        if not isinstance(projection, StateProjection):
-            return await self._calls.retrying(self._writer.apply, events, begin, end)
-        allowed = {
-            addition: True
-            for addition in (versions.PACKED_STATES, versions.STORED_TYPES)
-            if versions.supports_feature(addition, cluster.metadata.release)
-        }
-        projection._may_pack = None if versions.STORED_TYPES in allowed else allowed  # noqa: SLF001
-        while True:
-            try:
-                return await self._calls.retrying(self._writer.apply, events, begin, end)
-            except UnknownRelease as error:
-                (needed,) = error.args
-                allowed[needed] = await cluster.supports_feature(
-                    needed, self._store.engine.deadline(None)
-                )
 
     async def _how_built(self) -> Decoding | None:
         """Open the target for a moment, to return how its tables were built."""

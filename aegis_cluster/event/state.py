@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.errors import UnsupportedPayload
 from aegis_cluster.wire.payload import to_json
 
@@ -39,28 +38,6 @@ def _packed(state: Any, name: str) -> bytes:
         return pack_without_models(state)
     except UnsupportedPayload as error:
         raise UnsupportedPayload(f"{name} is not kept. {error}") from error
-
-
-def feature_for(state: Any) -> versions.FormatFeature:
-    """Return the addition to the formats that a release needs to read a state that is stored as
-    bytes."""
-    from aegis_cluster.wire.values import has_new_types
-
-    return versions.STORED_TYPES if has_new_types(state) else versions.PACKED_STATES
-
-
-def packed_for_old(state: Any, name: str, needed: versions.FormatFeature) -> str:
-    """Encode a state as release 0.1 does, for a cluster that may still go back to it. Tuples become
-    lists, and keys become text. Raises `UnsupportedPayload` for a state that release 0.1 cannot
-    store."""
-    try:
-        return json.dumps(state)
-    except (TypeError, ValueError, RecursionError) as error:
-        raise UnsupportedPayload(
-            f"{name} is not kept: {error}. Release {versions.name_of(needed.since - 1)}, to"
-            " which this cluster may still go back, cannot read it; run `aegis cluster finalize`"
-            " first."
-        ) from error
 
 
 def unpacked(kept: str | bytes) -> Any:

@@ -15,7 +15,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
 
-from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.fixed_arguments import copies_args
@@ -595,13 +594,6 @@ class EventStore(EventLog):
         subjects = None if self.subject_keys is None else history.subjects
         event = frozen.event(definition, subjects)
         records = to_rows(SETTINGS_PREFIX + stream, [event], self.subject_keys)
-        cluster = self._engine.cluster
-        if frozen.has_new_types and not await cluster.supports_feature(
-            versions.STORED_TYPES, deadline
-        ):
-            raise versions.not_finalized(
-                "UUIDs and times of day in a snapshot", cluster.metadata.release
-            )
         head = await self._head(stream, deadline)
         if frozen.version < head.before:
             raise WrongExpectedVersion(

@@ -32,7 +32,7 @@ _SIGNALS: Final = system.signals("SIGTERM", "SIGHUP")
 _AFTER_ALL_OTHERS: Final = -1_000
 """The priority of our finalizer among those of `multiprocessing`."""
 
-log = logging.getLogger("aegis_cluster.basics.process_end")
+log = logging.getLogger(__name__)
 
 
 class LastWork(Protocol):

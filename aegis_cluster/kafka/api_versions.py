@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages.cluster import (
     ApiVersion,
@@ -26,12 +25,8 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway
     from aegis_cluster.kafka.messages.base import KafkaRequest
 
-FEATURES: Final = {
-    "group.version": (1, versions.KAFKA_GROUPS),
-    "share.version": (1, versions.SHARE_GROUPS),
-    "transaction.version": (2, versions.RAISED_EPOCHS),
-}
-"""The level of each feature (KIP-848, 932 and 890), and what it needs; until then it is at 0."""
+FEATURES: Final = {"group.version": 1, "share.version": 1, "transaction.version": 2}
+"""The level of each feature (KIP-848, 932 and 890)."""
 LIBRDKAFKA: Final = ("rdkafka", "confluent-kafka-")
 """The libraries that are built on it have one of these in their name or version."""
 LEVEL_0_SINCE: Final = 4
@@ -58,15 +53,13 @@ async def api_versions(
     elif ApiVersionsRequest.api.is_flexible(caller.version):
         if caller.version >= LEVEL_0_SINCE:
             response.supported_features = [
-                SupportedFeatureKey(name, 0, level) for name, (level, _) in FEATURES.items()
+                SupportedFeatureKey(name, 0, level) for name, level in FEATURES.items()
             ]
         await gateway.brokers.ready()
         release = gateway.cluster.metadata.release
         if gateway.cluster.metadata.nodes:  # otherwise no node has reported the release yet
             response.finalized_features_epoch = release
             response.finalized_features = [
-                FinalizedFeatureKey(name, level, level)
-                for name, (level, needed) in FEATURES.items()
-                if versions.supports_feature(needed, release)
+                FinalizedFeatureKey(name, level, level) for name, level in FEATURES.items()
             ]
     return response

@@ -4,8 +4,7 @@ The idea: each node registers the addresses of its gateway in the cluster's meta
 gateway finds out by itself which nodes answer, by a periodic probe (a *look*). A node is no broker
 if it has no gateway, or says that its gateway has fallen silent. What it leads is then served by
 another gateway, its *stand-in*, which forwards requests as any client of the cluster does. All
-gateways choose the same one, so a client is not sent back and forth. Until an upgrade is finalized,
-the addresses may be only in the cluster view, the nodes' monitoring summary.
+gateways choose the same one, so a client is not sent back and forth.
 
 The rules it protects: every node that leads something has a broker that clients can connect to. And
 a gateway that is cut off still names the other brokers, because a client forgets all addresses that
@@ -19,12 +18,10 @@ import contextlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.errors import AegisError
-from aegis_cluster.wire.descriptions import FIRST_LISTENER
-from aegis_cluster.wire.messages.records import AskMetadata, AskNodeState, AskView, NodeState
+from aegis_cluster.wire.messages.records import AskMetadata, AskNodeState, NodeState
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
@@ -91,8 +88,6 @@ class Brokers:
         """The nodes that are up, but whose gateways do not work."""
         self._gone_since: dict[NodeId, float] = {}
         """Since when each broker is down or silent."""
-        self._announced: dict[NodeId, Mapping[str, tuple[str, int]]] = {}
-        """The listeners that the cluster view has reported."""
         self._brokers: dict[NodeId, Broker] = {}
         self._made_from: Mapping[NodeId, NodeInfo] | None = None
         """The nodes of the metadata from which `_brokers` was made; None: it is out of date."""
@@ -154,9 +149,8 @@ class Brokers:
         return self._brokers
 
     def _broker_of(self, info: NodeInfo) -> Broker:
-        if info.listeners is None:
-            return Broker(info.node, self._announced.get(info.node, {}))
-        return Broker(info.node, {name: (host, port) for name, host, port in info.listeners})
+        listeners = info.listeners or ()
+        return Broker(info.node, {name: (host, port) for name, host, port in listeners})
 
     # ---- looking at the nodes
 
@@ -202,34 +196,15 @@ class Brokers:
                 self._misses[node] = self._misses.get(node, before) + 1
             for node in filter(self._is_gone, others):
                 self._gone_since.setdefault(node, self._cluster.now())
-        unregistered = {node for node, info in others.items() if info.listeners is None}
-        if unregistered:
-            for endpoint in (self.endpoint, *map(endpoints.__getitem__, up)):
-                if await self._read_view(endpoint):
-                    break
         self._made_from = None
-        unknown = unregistered - self._announced.keys()
+        unknown = [node for node, info in others.items() if info.listeners is None]
         return bool(metadata.nodes) and all(map(self.is_down, unknown))
 
     async def _ask_states(self, endpoints: Mapping[NodeId, str]) -> dict[NodeId, NodeState]:
         """Return the answers of these nodes. The own node is asked too, as a sign of life."""
-        metadata = self._cluster.metadata
-        # Nodes of older releases do not know `AskNodeState`, so they are asked for metadata.
-        if versions.supports_feature(versions.GATEWAY_WATCH, metadata.release):
-            local_state = self._ask_state(
-                self.endpoint, AskNodeState(self._own.node, self.table_sizes())
-            )
-            others = (
-                self._ask_state(at, AskNodeState(self._own.node)) for at in endpoints.values()
-            )
-            _, *states = await asyncio.gather(local_state, *others)
-        else:
-            replies = await asyncio.gather(*map(self._ask_metadata, endpoints.values()))
-            states = [NodeState(reply.controller, False) if reply else None for reply in replies]
-            # The own node does not know the release yet if it has just joined.
-            metadata.release = max(
-                [metadata.release, *(reply.release for reply in replies if reply)]
-            )
+        own = self._ask_state(self.endpoint, AskNodeState(self._own.node, self.table_sizes()))
+        others = (self._ask_state(at, AskNodeState(self._own.node)) for at in endpoints.values())
+        _, *states = await asyncio.gather(own, *others)
         return {node: state for node, state in zip(endpoints, states, strict=True) if state}
 
     async def _ask_state(self, endpoint: str, request: AskNodeState) -> NodeState | None:
@@ -243,18 +218,3 @@ class Brokers:
         with contextlib.suppress(AegisError):
             return await self._cluster.ask(endpoint, AskMetadata(0, [], stale_ok=True), deadline)
         return None
-
-    async def _read_view(self, endpoint: str) -> bool:
-        """Take the addresses in a node's copy of the cluster view. Returns whether that is up;
-        otherwise its addresses are only better than none."""
-        deadline = self._cluster.now() + NODE_ANSWER_S
-        try:
-            view = (await self._cluster.ask(endpoint, AskView(), deadline)).view
-        except AegisError:
-            return False
-        is_up: bool = view.get("state") == "up"
-        for entry in view.get("nodes", ()):
-            if is_up or entry["node"] not in self._announced:
-                reply = {FIRST_LISTENER: entry.get("kafka"), **entry.get("kafka_listeners", {})}
-                self._announced[entry["node"]] = reply if entry.get("kafka") else {}
-        return is_up

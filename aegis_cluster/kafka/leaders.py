@@ -317,8 +317,6 @@ class LeaderCache:
             terms = led.terms or (0,) * len(partitions)
             for partition, leader, term in zip(partitions, led.leaders, terms, strict=False):
                 known = self._known.get(partition.log_id)
-                if leader and known is not None and not term:  # release 0.1 names no terms
-                    term = known.term
                 if leader and (known is None or term >= known.term):
                     leads[partition.log_id] = self._known[partition.log_id] = LeaderAndTerm(
                         term, NodeId(leader)

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import internal_topic
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GROUPS_TOPIC, TRANSACTIONS_TOPIC
@@ -194,11 +193,7 @@ def _is_by_id(asked: MetadataRequestTopic) -> bool:
 
 
 def _why_missing(gateway: Gateway, name: str, *, creates: bool) -> ErrorCode:
-    # Users' topics may begin with `__` once the upgrade from release 0.1 is complete (finalized).
-    is_finalized = versions.supports_feature(
-        versions.UNDERSCORED_TOPICS, gateway.cluster.metadata.release
-    )
-    if name == OFFSETS_TOPIC or (is_topic_name(name) and (is_finalized or name[:2] != "__")):
+    if name == OFFSETS_TOPIC or is_topic_name(name):
         if creates or gateway.brokers.is_isolated:  # the others may have created it since
             return ErrorCode.LEADER_NOT_AVAILABLE
         return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION

@@ -68,7 +68,7 @@ class TopicNames:
 
     async def renew(self) -> None:
         """Bring the names up to date. Raises `Unavailable`."""
-        await self._leaders.catch_up([])  # loads the index, also on a node of release 0.2
+        await self._leaders.catch_up([])  # loads the index
         if self._index == self._metadata.index:
             return
         await self._leaders.catch_up(None)

@@ -114,7 +114,7 @@ def settings_for(
         else:
             texts[name] = config.value
     try:
-        return settings_with(DEFAULTS, changes_for(topic, DEFAULTS, texts, stores=True))
+        return settings_with(DEFAULTS, changes_for(topic, DEFAULTS, texts))
     except ConfigError as error:
         plan.obstacles.append(f"The configs of {topic} cannot be used: {error}")
         return DEFAULTS

@@ -17,11 +17,11 @@ from msgspec import structs
 
 from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC, SCHEDULES_PREFIX
-from aegis_cluster.cdc.control_topic import STATUS, ControlTopics, newest_in
+from aegis_cluster.cdc.control_topic import ControlTopics
 from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.subscriptions.descriptions import listed
-from aegis_cluster.errors import AegisError, SubscriptionNotFound, Unavailable, UnsupportedVersion
+from aegis_cluster.errors import AegisError, SubscriptionNotFound, Unavailable
 from aegis_cluster.ids import GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC
 from aegis_cluster.monitoring import writers
 from aegis_cluster.monitoring.groups import GROUPS_AT_ONCE, GroupCollector
@@ -168,8 +168,6 @@ class ConsumerCollector:
                 _require_leaders(coordinator_partitions[partition : partition + 1])
                 async for row in _pages(cluster, partition, deadline):
                     rows[row.subject] = row  # `subject` is the consumer's identity
-            except UnsupportedVersion:  # a node of release 0.4 has none
-                pass
             except AegisError:
                 self._is_whole = False
                 silent.add(partition)
@@ -312,18 +310,8 @@ class ConsumerCollector:
             return None
 
     async def _connectors(self, snapshot: StatusSnapshot, rows: Rows) -> list[ObservedConsumer]:
-        cluster = self._session.cluster
-        now_ms = self._groups.ages.time_ms()
         feeds = [name for name, info in snapshot.infos.items() if info.settings.kind == "cdc"]
         found = {feed: rows.get(ConsumerIdentity("connector", feed, "")) for feed in feeds}
-        if quiet := [feed for feed, row in found.items() if not (row and row.processes)]:
-            topics = await self._controls.caught_up(cluster, cluster.deadline_in(STEP_S))
-            statuses = newest_in(topics, STATUS)
-            for feed in statuses.keys() & quiet:
-                row = found[feed]
-                from_status = writers.as_reported(feed, statuses[feed], now_ms)
-                if row is None or from_status.silent_ms + _NEWER_MS < row.silent_ms:
-                    found[feed] = from_status
         found |= {
             consumer_id.topic: row
             for consumer_id, row in rows.items()

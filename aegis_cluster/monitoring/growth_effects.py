@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.client.connection.coordinators import list_groups
 from aegis_cluster.client.read.many_groups import describe_all
@@ -22,21 +21,11 @@ _UNFENCED: Final = {
         " after `metadata.max.age.ms`. For a strict order, stop them meanwhile. A processor whose"
         " state has moved rejects a record that is not in its key's murmur2 partition."
     ),
-    "earlier release": (
-        "Producers of a release before 0.7 have written here within a day. They switch within 30"
-        " seconds, and keys may be out of order until then. Upgrade or stop them first."
-    ),
 }
 
 
 async def effects_of_growth(engine: StreamingEngine, topic: str, count: int) -> list[str]:
     """Return a sentence for each reader of a topic, and for writers that need care."""
-    metadata = engine.cluster.metadata
-    if len(metadata.nodes) > 1 and not versions.supports_feature(versions.GROWTH, metadata.release):
-        return [
-            "No reader keeps the order of keys, and stateful processors stop, because the upgrade"
-            " is not complete. Run `aegis cluster finalize` first."
-        ]
     effects = []
     for what, asked in (
         ("groups and processors", _groups(engine, topic, count)),

@@ -14,7 +14,7 @@ import msgspec
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc import control_topic
 from aegis_cluster.client.connection.coordinators import ask_coordinator
-from aegis_cluster.errors import AegisError, Misuse, Unavailable, UnsupportedVersion
+from aegis_cluster.errors import AegisError, Misuse, Unavailable
 from aegis_cluster.monitoring import causes
 from aegis_cluster.monitoring.consumer_collector import collector_of
 from aegis_cluster.monitoring.explain import gather
@@ -199,8 +199,7 @@ async def forget(engine: StreamingEngine, name: str, kind: str | None) -> Consum
             f"The cluster stores the position of the {consumer.label}. To delete that too, run"
             f" `{causes.forget_command(consumer)}`."
         )
-    with suppress(UnsupportedVersion):  # a node of release 0.4 has no reports
-        await ask_coordinator(engine.cluster, ForgetReports(consumer_id), engine.deadline(None))
+    await ask_coordinator(engine.cluster, ForgetReports(consumer_id), engine.deadline(None))
     if consumer_id.kind == "connector":
         feed = consumer_id.topic
         if await control_topic.newest(engine, control_topic.STATUS, feed):

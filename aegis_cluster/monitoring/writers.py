@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.cdc.control_topic import sent_at
-from aegis_cluster.client.reporter import fault_of
-from aegis_cluster.limits import CONNECTOR_SILENT_S
 from aegis_cluster.monitoring.model import ObservedConsumer, PartitionBacklog
-from aegis_cluster.wire.messages.reports import (
-    ConsumerIdentity,
-    Report,
-    ReportedConsumer,
-    ReportedError,
-)
 
 if TYPE_CHECKING:
     from aegis_cluster.background.scheduling.store import StoredSchedule
+    from aegis_cluster.wire.messages.reports import (
+        ConsumerIdentity,
+        ReportedConsumer,
+    )
 
 LATE_MS: Final = 2_000
 """A tick that is less late is being published."""
@@ -45,7 +40,7 @@ def of_schedule(
     if state and late_s:
         ticks += len([*islice(state.timing.between(state.next_ms, now_ms), TICKS_MAX - 1)])
     behind = (PartitionBacklog(consumer_id.topic, 0, ticks, late_s, late_s),) if due_ms else ()
-    # A process of an earlier release does not report, and shows only by its ticks.
+    # Without a report, a process shows only by its ticks.
     members = None if report else int(not late_s)
     return ObservedConsumer(
         consumer_id, row, members, behind, writes=(consumer_id.topic,), is_stored=bool(state)
@@ -67,25 +62,3 @@ def of_connector(row: ReportedConsumer) -> ObservedConsumer:
         (PartitionBacklog(feed, 0, 0 if lag_ms == 0 else None, seconds),),
         writes=(feed,),
     )
-
-
-def as_reported(feed: str, message: Any, now_ms: int) -> ReportedConsumer:
-    """Translate the status of a connector that does not report, as those of release 0.4."""
-    status = message.payload
-    silent_ms = max(0, now_ms - round(1000 * sent_at(message)))
-    role = status.get("role")
-    error = status.get("error")
-    is_alive = role != "stopped" and silent_ms <= 1000 * CONNECTOR_SILENT_S
-    fault = ReportedError("Error", fault_of(str(error)).text, not is_alive) if error else None
-    report = Report("failed" if fault else "stopped", client=str(status.get("holder", ""))[:255])
-    if is_alive and role == "running":
-        last_ms = status.get("last_ms")
-        report.state = "running"
-        if status.get("is_current"):
-            report.lag_ms = 0
-        elif isinstance(last_ms, int) and last_ms > 0:
-            report.lag_ms = max(1, now_ms - last_ms)
-    elif is_alive:
-        report.state, report.problem = ("waiting", fault.text) if fault else ("starting", "")
-    consumer_id = ConsumerIdentity("connector", feed, "")
-    return ReportedConsumer(consumer_id, report, int(is_alive), silent_ms, 0, fault, silent_ms)

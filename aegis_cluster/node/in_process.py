@@ -43,6 +43,7 @@ from aegis_cluster.node.directory.identity import (
     InitialMember,
     load_identity,
     make_directory,
+    note_release,
     read_identity,
     write_identity,
 )
@@ -208,6 +209,7 @@ class InProcessNode:
             identity.initial_members[0].host, identity.initial_members[0].base_port
         )
         config = NodeConfig(NODE_NAME, address.base_port, self._directory, (address,), address.host)
+        note_release(disk, directory, versions.FLOOR)
         detach_if_copied(config, None, log.info)  # a copied directory gets a new cluster id
         return replace(config, durability=self._durability), load_identity(disk, config)
 
@@ -321,7 +323,7 @@ def _catch_up(loop: ShardLoop, directory: str) -> None:
 
     def is_registered() -> bool:
         # `register_node` returns None if the metadata needs no update for this node.
-        return register_node(shard.table, shard.context.node_info, shard.context.finalized) is None
+        return register_node(shard.table, shard.context.node_info) is None
 
     def is_over() -> bool:
         """Count at most one tick per turn, because a turn that replays logs may take long."""

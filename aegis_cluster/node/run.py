@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from aegis_cluster import versions
 from aegis_cluster.config import SECRET_VARIABLE, variable_of
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.host import children, sizing, system
@@ -31,6 +32,7 @@ from aegis_cluster.node.directory.copies import detach_if_copied
 from aegis_cluster.node.directory.identity import (
     load_identity,
     make_directory,
+    note_release,
     read_identity,
     renew_incarnation,
     with_stored_node_id,
@@ -147,6 +149,7 @@ def run_node(
                 return True
             config = with_stored_node_id(written)
             _require_ports(config)
+        note_release(disk, directory, versions.FLOOR)
         detach_if_copied(written, config_file, say)  # a copied directory gets a new cluster id
         identity = load_identity(disk, config)
         if node_at is not None:

@@ -96,11 +96,7 @@ class ViewHost:
             "since_ms": who.since_ms,
             "host": config.host,
             "base_port": config.base_port,
-            # For the gateways of a cluster that is not finalized for `versions.BROKER_ADDRESSES`:
-            "kafka": config.kafka_reached_at and tuple(config.kafka_reached_at),
         }
-        if listeners := config.advertised_listeners:
-            self._who["kafka_listeners"] = {name: tuple(at) for name, at in listeners.items()}
         self._stopping = False
         self._view: View | None = None
         self._processes: dict[StartedProcess, psutil.Process] = {}

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.basics.concurrency.backoff import RetryDelays
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.connection.retries import RESTART_BACKOFF
-from aegis_cluster.errors import Unavailable, UnsupportedVersion
+from aegis_cluster.errors import Unavailable
 from aegis_cluster.monitoring import lookup
 from aegis_cluster.monitoring.causes import forget_command
 from aegis_cluster.monitoring.states import summary_of
@@ -84,8 +83,7 @@ class ConsumerIndex:
 
     async def _forget(self, consumer_id: ConsumerIdentity) -> None:
         engine = self._engine
-        with suppress(UnsupportedVersion):  # a node of release 0.4 has no reports
-            await ask_coordinator(engine.cluster, ForgetReports(consumer_id), engine.deadline(None))
+        await ask_coordinator(engine.cluster, ForgetReports(consumer_id), engine.deadline(None))
 
 
 def _known(engine: StreamingEngine, row: ObservedConsumer) -> KnownConsumer:

@@ -62,14 +62,12 @@ class SubmittedSchema:
     """A schema in a request.
 
     id, version: those that it had in another registry.
-    may_share_id: all nodes can distinguish the ids of contexts.
     """
 
     schema: Schema
     normalize: bool = False
     id: int | None = None
     version: int | None = None
-    may_share_id: bool = True
 
 
 # ---- finding
@@ -224,12 +222,6 @@ def _imported(registry: Registry, subject: str, schema: Schema, posted: Submitte
             break
     if conflict := registry.conflict(new):
         raise RegistryError(42205, conflict)
-    if not posted.may_share_id and registry.shares_id(new):
-        raise RegistryError(
-            42205,
-            f"The id {new.id} stands for another schema in another context. That is possible after"
-            " `aegis cluster finalize`.",
-        )
     # Release 0.2 may have removed the records of ids up to `forgotten`.
     if registry.may_be_forgotten(new.id):
         raise RegistryError(

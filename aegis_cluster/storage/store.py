@@ -23,7 +23,6 @@ from aegis_cluster.ids import LogId, LogIndex
 from aegis_cluster.storage.files.manifest import (
     PARTITIONS_DIR,
     partition_dir,
-    write_manifest,
     write_manifests,
 )
 from aegis_cluster.storage.files.marker import DiskFailureMarker, write_marker
@@ -236,20 +235,10 @@ class ShardStore:
         stored = self.logs.get(log_id)
         with self.health.guard(f"remove log {log_id}"):
             stored.log.forget()  # first, so that readers know why the files are missing
-            self._mark_manifest(stored.entry)
             move_to_removed(self.disk, self.node_dir, stored.entry)
         self.logs.drop(log_id)
         self.logs.removed.append(stored.entry)
         self.rounds.removed(log_id)
-
-    def _mark_manifest(self, entry: ManifestEntry) -> None:
-        """Record a removal for release 0.2, if there is space. A node may go back to it after a
-        crash, and it cannot start with a log that has an unmarked manifest and no directory."""
-        try:
-            write_manifest(self.disk, self.node_dir, entry._replace(removing=True))
-        except OSError as error:
-            if error.errno not in NO_SPACE:
-                raise
 
     # ---- staging
 

@@ -49,13 +49,10 @@ def changes(feed: str, *tables: str) -> SpecialTopic:
     return feed_source(feed, tables or ("*",), is_table=False)
 
 
-def by_catalog(
-    source: SpecialTopic, catalog: Catalog | None, parts: Sequence[str], *, has_types: bool
-) -> SpecialTopic:
+def by_catalog(source: SpecialTopic, catalog: Catalog | None, parts: Sequence[str]) -> SpecialTopic:
     """Return a source that also reads the partitions and inheritance children of its tables.
 
     parts: the child tables that a live table (see `StreamProcessor.table`) reads.
-    has_types: whether a stream's strings are tagged with their SQL types, such as interval.
     """
     from aegis_cluster.cdc import names
     from aegis_cluster.cdc.events import ChangeSource
@@ -66,8 +63,7 @@ def by_catalog(
             named = ChangeSource("", table.schema, table.name, catalog.connector)
             if names.is_table(named, source.parts):
                 for part in catalog.parts(table):
-                    columns = part.columns if has_types else ()
-                    types[part.full_name] = text_types(catalog.connector, columns)
+                    types[part.full_name] = text_types(catalog.connector, part.columns)
     tables = (*source.parts, *parts, *types)
     return feed_source(source.topic, tables, is_table=source.is_table, types=types)
 

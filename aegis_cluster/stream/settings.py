@@ -16,8 +16,8 @@ from aegis_cluster.basics.options import (
     invalid_option,
     one_of,
     option,
+    parse_options,
 )
-from aegis_cluster.basics.options import given as options_of
 from aegis_cluster.basics.quantities import SECONDS_ALLOWED, duration_ms
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.stream.topology import own_topic
@@ -161,6 +161,6 @@ class ProcessorSettings(Options):
     def of(cls, given: dict[str, Any]) -> ProcessorSettings:
         """Create settings from keywords. Raises `ConfigError`, also for an unknown one."""
         try:
-            return options_of(cls, None, given)
+            return parse_options(cls, None, given)
         except Misuse as error:
             raise ConfigError(str(error), **error.details) from error

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, Unpack, overloa
 
 from aegis_cluster import engine
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.lazy_imports import lazy_imports
 from aegis_cluster.basics.payload_types import NO_TYPE, ModelT, PayloadT
 from aegis_cluster.client.portal import (
     NO_PORTAL,
@@ -43,17 +42,6 @@ if TYPE_CHECKING:
     from aegis_cluster.sync.tasks import Task
 
 P = ParamSpec("P")
-
-if not TYPE_CHECKING:  # applications may also import these from here
-    _, __getattr__ = lazy_imports(
-        __name__,
-        {
-            ".messages": "Receipt ReceivedMessage",
-            ".producers": "Pending Producer Transaction",
-            ".queues": "LeasedMessage PersistentSubscription",
-            ".subscribers": "ConsumerGroup Subscriber",
-        },
-    )
 
 
 def _receipt(portal: Portal, inner: message.Receipt) -> Receipt:

@@ -43,7 +43,7 @@ from aegis_cluster.stream.runtime.key_checks import KeyChecks
 from aegis_cluster.stream.runtime.table_sinks import Databases
 from aegis_cluster.stream.runtime.task import Task
 from aegis_cluster.stream.stores.state import NO_TIME, MemoryStore, key_order
-from aegis_cluster.stream.tables.planner import with_repartitions, with_snapshot_steps
+from aegis_cluster.stream.tables.planner import with_repartitions
 from aegis_cluster.stream.tables.specs import View
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.partitioner import partition_for
@@ -105,9 +105,7 @@ class TopologyTestDriver:
         counts = dict.fromkeys(processor.topology.source_topics, partitions)
         # Adds repartition topics where keys must meet. The steps that handle the snapshots of CDC
         # topics are left out.
-        self._topology = with_snapshot_steps(
-            with_repartitions(processor.topology, counts), (), may_add=False
-        )
+        self._topology = with_repartitions(processor.topology, counts)
         # Functions in a process pool need a main module that is safe to import again.
         if self._topology.has_pool:
             check_program()

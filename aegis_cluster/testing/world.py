@@ -93,7 +93,7 @@ class World:
             scheduler=self.scheduler,
             network=self.network,
             limits=SMALL_STORE,
-            finalized=finalized,
+            finalized=max(finalized, versions.FLOOR),  # as a node raises its directory
         )
         """The nodes, which have `kill`, `start`, `lose_power`, `pause` and `resume`."""
         add_gateways(self.nodes, self._programs)

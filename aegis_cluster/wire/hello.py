@@ -29,7 +29,7 @@ class Hello(NamedTuple):
     """Identifies one start of a process. Links use it, Raft does not."""
     shard: Number
     newest: Number = versions.NEWEST
-    """The newest version that the sender speaks. Release 0.1 sends no fields from here on."""
+    """The newest version that the sender speaks."""
     program: Identifier = versions.PROGRAM
 
     @property
@@ -45,8 +45,8 @@ class Hello(NamedTuple):
     def from_fields(cls, fields: Sequence[Any]) -> Hello:
         """Read the fields of any protocol version. Raises `PeerViolation`."""
         values = fields[:_HELLO_FIELDS]
-        if len(values) == _HELLO_FIELDS_OLD:
-            values = [*values, values[0], versions.FIRST_PROGRAM]
+        if len(values) == _HELLO_FIELDS_OLD:  # so that `agree` can tell the sender what to do
+            values = [*values, versions.FIRST, "0.1"]
         if len(values) < _HELLO_FIELDS:
             raise PeerViolation("Some fields of a greeting are missing.", have=len(fields))
         return convert(cls, values)
@@ -77,14 +77,14 @@ def disk_marks_in(fields: Sequence[Any]) -> Any:
     """Return the disk marks at the end of a node's HELLO, or of the reply.
 
     These are counters that the receiver has announced earlier, by which it detects that its disk is
-    an old copy. Releases before 0.5 send none.
+    an old copy.
     """
     return fields[_HELLO_FIELDS + 1] if len(fields) > _HELLO_FIELDS + 1 else []
 
 
 def link_timeout_in(fields: Sequence[Any]) -> int:
-    """Return the milliseconds of `link_timeout` that the reply to a HELLO names after the greeting.
-    Releases before 0.5 name none."""
+    """Return the milliseconds of `link_timeout` that the reply to a HELLO names after the
+    greeting."""
     stated = fields[_HELLO_FIELDS] if len(fields) > _HELLO_FIELDS else None
     if isinstance(stated, int) and LINK_TIMEOUT_MS_MIN <= stated <= LINK_TIMEOUT_MS_MAX:
         return stated
@@ -95,13 +95,13 @@ def agree(theirs: Hello, finalized: int = 0) -> int:
     """Return the newest protocol version that both sides of a link speak.
 
     finalized: for a link between nodes, the release at which their cluster is finalized; 0 for
-        links of clients, which may be of any release.
+        links of clients.
 
     Raises `UnsupportedVersion`, which says what to install on which side.
     """
     have = f"{theirs.sender} runs aegis-cluster {theirs.program}"
     ours = versions.name_of(versions.NEWEST)
-    oldest = max(finalized, versions.PREVIOUS) if finalized else versions.FIRST
+    oldest = max(finalized, versions.PREVIOUS) if finalized else versions.FLOOR
     if theirs.protocol_version > versions.NEWEST:
         why = (
             f"{have}, which does not work with {versions.PROGRAM}. Go through the release"
@@ -109,7 +109,12 @@ def agree(theirs: Hello, finalized: int = 0) -> int:
         )
     elif theirs.newest >= oldest:
         return min(theirs.newest, versions.NEWEST)
-    elif oldest == finalized:
+    elif not theirs.node:
+        why = (
+            f"{have}, and this cluster serves clients from release {versions.name_of(oldest)} on."
+            f" Install aegis-cluster {ours} in the client's environment."
+        )
+    elif theirs.newest >= versions.PREVIOUS:
         why = (
             f"{have}, and this cluster is finalized at release {versions.name_of(finalized)}."
             f" Install that on node {theirs.node} and start it again; its data is taken up as it"

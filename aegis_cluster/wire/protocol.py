@@ -27,8 +27,8 @@ from aegis_cluster.wire.codec import codec
 T = TypeVar("T")
 
 PROTOCOL_VERSION: Final = versions.FIRST
-"""The oldest protocol version that we speak. Greetings begin with it, and clients of release 0.1
-accept no other."""
+"""The version of the greeting. It stays the first one, so that a program of any release can be told
+which release to install."""
 
 REQUEST_CONTROL_BYTES_MAX: Final = 1 * limits.MIB
 """Limits the msgpack part of a request. Replies may be larger because they carry all metadata."""

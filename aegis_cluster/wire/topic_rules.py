@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.errors import InvalidTopic
 from aegis_cluster.ids import (
     AUDIT_TOPIC,
@@ -53,18 +52,6 @@ def check_topic_name(name: str) -> None:
         )
     if name in {".", ".."} or name in _KAFKAS or is_internal_topic(name):
         raise InvalidTopic(f"{name!r} is not a valid topic name: it is reserved.")
-
-
-def check_underscores(name: str, release: int) -> None:
-    """Raise `InvalidTopic` for a name that a node may take for that of an internal topic, as
-    release 0.1 does with all that begin with `__`.
-
-    release: the latest one to which the cluster has completed its upgrade.
-    """
-    if name.startswith("__") and not versions.supports_feature(
-        versions.UNDERSCORED_TOPICS, release
-    ):
-        raise InvalidTopic(str(versions.not_finalized("Topics that begin with '__'", release)))
 
 
 def check_counts(name: str, partitions: int, replicas: int) -> None:

@@ -10,8 +10,6 @@ from a topic.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from contextvars import ContextVar
-from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -51,29 +49,6 @@ that runs out of stack crashes.
 """
 
 
-@dataclass(slots=True)
-class Zones:
-    """Whether times keep their time zones. Release 0.1, to which a cluster may still go back, reads
-    only their offset from UTC.
-
-    wanted: a time zone was left out.
-    has_models: a model was encoded, which no release before 0.3 reads.
-    has_new_types: something was encoded that no release before 0.4 reads.
-    keeps_unset: the cluster can no longer roll back, so a Pydantic model may say which fields it
-    was given.
-    """
-
-    are_kept: bool = True
-    wanted: bool = False
-    has_models: bool = False
-    has_new_types: bool = False
-    keeps_unset: bool = True
-
-
-ZONES: Final = ContextVar("zones of times", default=Zones())  # noqa: B039 - it says what is usual
-"""The setting for the current task. Each worker sets its own."""
-
-
 # Making a packer takes longer than packing most values. This one calls no Python code, so all
 # callers can share it.
 _pack_plain: Final = msgpack.Packer(strict_types=True).pack
@@ -91,17 +66,6 @@ def pack(value: Any) -> bytes:
 def pack_without_models(value: Any) -> bytes:
     """Encode a value as `pack` does, for readers that may not have the program's classes."""
     return _packed(value, _without_models)
-
-
-def has_new_types(value: Any) -> bool:
-    """Whether releases before 0.4 cannot read what `pack` makes of a value."""
-    zones = Zones()
-    token = ZONES.set(zones)
-    try:
-        pack(value)
-    finally:
-        ZONES.reset(token)
-    return zones.has_new_types
 
 
 def pack_record(value: Any) -> bytes:
@@ -157,12 +121,9 @@ def plain_key(key: Any, depth: int = 0) -> Any:
 
 
 def _model(value: Any, convert: Callable[[Any], Any], depth: int) -> msgpack.ExtType:
-    zones = ZONES.get()
-    zones.has_models = True
     data, rests = encode_named(value)
-    if not any(zones.keeps_unset or rest.attributes or rest.private for rest in rests):
+    if not rests:
         return msgpack.ExtType(_MODEL, data)
-    zones.has_new_types = True
     return msgpack.ExtType(_MODEL_WITH_REST, _packed([data, *map(list, rests)], convert, depth))
 
 
@@ -257,7 +218,6 @@ def _extension(convert: Callable[[Any], Any], depth: int, value: Any) -> Any:
         items = sorted(_packed(item, convert, depth) for item in value)
         return msgpack.ExtType(_SET if kind is set else _FROZENSET, pack(items))
     if (row := type_of(value)) is not None and row.kind is kind:
-        ZONES.get().has_new_types = True
         return msgpack.ExtType(_BY_NAME, f"{row.name} {row.to_text(value)}".encode())
     raise TypeError(
         f"{kind.__name__} {value!r:.80} is none of the types that come back equal (JSON-like"
@@ -272,7 +232,6 @@ def _time_of_key(value: datetime) -> msgpack.ExtType:
 
 def _time(value: datetime) -> msgpack.ExtType:
     """Encode a time with its zone if that has rules, because its offset may change tomorrow."""
-    given = value
     zone = value.tzinfo
     name = None
     if type(zone) is ZoneInfo and zone.key:
@@ -285,10 +244,6 @@ def _time(value: datetime) -> msgpack.ExtType:
         )
     if name is None and not value.fold:
         return _time_of_key(value)
-    zones = ZONES.get()
-    if not zones.are_kept:
-        zones.wanted = True
-        return _time_of_key(given)
     return msgpack.ExtType(_LOCAL_TIME, pack([value.isoformat(), value.fold, name]))
 
 

@@ -6,7 +6,6 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.testing.load.workloads import WORKLOADS
 from aegis_cluster.testing.plan import add_transactions
 from aegis_cluster.testing.simulation import Simulation
@@ -42,8 +41,6 @@ def backup_plan(seed: int) -> Plan:
     plan.events = plan.passing = companion == "events"
     if rng.random() < 0.25:
         plan.faults |= {"wipe": 1, "reset": 1, "hide": 1, "disk_full": 1}
-    if companion in ("tables", "events") and rng.random() < 0.3:
-        plan.finalized = 2  # whose compaction leaves no gaps, and settles nothing
     if companion == "transactions":
         add_transactions(plan, rng)
     plan.settle()
@@ -63,7 +60,6 @@ def slow_copies(seed: int) -> Plan:
     """One node with a compacted topic, and no other faults."""
     plan = backup_plan(seed * 8)
     plan.nodes, plan.machines, plan.shards = 1, plan.machines[:1], 1
-    plan.finalized = versions.NEWEST
     plan.workloads, plan.faults = ("copies", "tables"), {}
     plan.retention_ms, plan.write_every_us = None, SECOND
     return plan

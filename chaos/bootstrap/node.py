@@ -87,7 +87,7 @@ class FormingNode(SimulatedNode):
             self._wait()
             return
         self.empty_node, self.member, self.finalized = None, identity.member, identity.release
-        path, version = f"{self.directory}/{ADDRESSES_NAME}", versions.ADDRESSES.since
+        path, version = f"{self.directory}/{ADDRESSES_NAME}", versions.ADDRESSES.newest
         self.book = read_typed(
             self.disk, path, kind=ADDRESSES_NAME, version=version, shape=AddressBook
         )

@@ -40,7 +40,7 @@ _INDEX_SHAPE: Final = msgpack.unpackb(msgpack.packb(INDEX))
 def _forged_manifest(rng: random.Random) -> bytes:
     shape = msgpack.unpackb(msgspec.msgpack.encode(MANIFEST))
     body = zlib.compress(msgpack.packb(near(rng, shape)))
-    return encode_checked(kind="backup", version=versions.BACKUPS.since, body=body)
+    return encode_checked(kind="backup", version=versions.BACKUPS.newest, body=body)
 
 
 DECODERS: Final = {

@@ -6,7 +6,6 @@ import struct
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.errors import ConfigError, PeerViolation, Refused, Unauthorized
 from aegis_cluster.kafka import codec
 from aegis_cluster.kafka.admin import config_values
@@ -93,7 +92,7 @@ def _compare(data: bytes) -> None:
 def _accept(data: bytes) -> None:
     """Whatever the gateway accepts, our clients can read."""
     with suppress(Refused, Refusal):
-        batch = batch_checks.check(data, write_rules(DEFAULTS), 9, versions.NEWEST).batch
+        batch = batch_checks.check(data, write_rules(DEFAULTS), 9).batch
         _, _, keys, values, headers = zip(*decode_batch(batch), strict=True)
         decode_keys(keys, headers)
         decode_payloads(values, headers)

@@ -15,36 +15,25 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.testing.verdicts.history import (
+    History,
+    Outcome,
+    Read,
+    Watermark,
+    Write,
+)
+from aegis_cluster.testing.verdicts.transaction_history import (
+    Append,
+    Position,
+    Round,
+    Seen,
+    Transaction,
+    TransactionHistory,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
-
-    from aegis_cluster.testing.verdicts.history import (
-        History,
-        Outcome,
-        Read,
-        Watermark,
-        Write,
-    )
-    from aegis_cluster.testing.verdicts.transaction_history import (
-        Append,
-        Position,
-        Round,
-        Seen,
-        Transaction,
-        TransactionHistory,
-    )
-else:  # Paths that release 0.1.0 has, too: its clients write histories with this file.
-    from aegis_cluster.testing.history import History, Outcome, Read, Watermark, Write
-    from aegis_cluster.testing.transactions.history import (
-        Append,
-        Position,
-        Round,
-        Seen,
-        Transaction,
-        TransactionHistory,
-    )
 
 PREFIX: Final = "history-"
 TOPIC: Final = "chaos"

@@ -7,6 +7,5 @@ release, and `checks` judges what they saw. Nodes, clients and checks of `chaos.
 where possible. `simulated` does the same with simulated clusters, and has both programs in one
 process (`release_loader`).
 
-The rule it protects: client processes run under every release, so they use only what the first one
-has.
+Client processes run under both releases, so they use only what both have.
 """

@@ -7,7 +7,6 @@ promise. Failed runs are kept in `soak/`.
 from __future__ import annotations
 
 import argparse
-import random
 import shutil
 import signal
 import sys
@@ -21,7 +20,7 @@ from chaos.keys import about_keys, add_keys_option, has_keys
 from chaos.processes.run import describe
 from chaos.processes.soak import KEPT, outcome
 from chaos.rolling.checks import add_gap_option, judge_all
-from chaos.rolling.programs import COMMITS, PREVIOUS, released
+from chaos.rolling.programs import PREVIOUS, released
 from chaos.rolling.run import Run
 from chaos.rolling.schedule import draw
 from chaos.soak import commit
@@ -35,8 +34,7 @@ DIRECTIONS: Final = "fbf"
 def run_seed(seed: int, directions: str, gap_max_s: float, *, keep: bool, keys: bool) -> Outcome:
     """Run one seed; keep its directory if something is wrong."""
     directory = KEPT / f"{datetime.now(UTC):%Y%m%d-%H%M%S}-rolling-{seed}"
-    clients = random.Random(f"clients {seed}").choice(list(COMMITS))
-    print(f"SEED {seed}, commit {commit()}, {about_keys(keys)}, clients of {clients}", flush=True)
+    print(f"SEED {seed}, commit {commit()}, {about_keys(keys)}", flush=True)
     run = Run(
         seed,
         draw(seed, directions),
@@ -45,7 +43,6 @@ def run_seed(seed: int, directions: str, gap_max_s: float, *, keep: bool, keys: 
         lambda line: print(line, flush=True),
         gap_max_s=gap_max_s,
         keys=keys,
-        old_client=released(clients),
     )
     rolled, judgements = run.run()
     found = outcome(judgements)

@@ -12,10 +12,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-# Earlier releases run this program too, so it uses a path that they know.
-from aegis_cluster.node.orphans import die_with_parent  # type: ignore[import-not-found]
-
 import aegis_cluster
+from aegis_cluster.host.orphans import die_with_parent
 from chaos.processes.banking import audit, handle_orders, notify
 from chaos.processes.recording import Recorder
 from chaos.processes.sharing import share

@@ -33,7 +33,6 @@ class Run:
     """Carries out a schedule in a new directory. notify: called with a line about each step.
 
     gap_max_s: the time limit for a write, even during restarts. keys: all links are encrypted.
-    old_client: the program of the older clients, if it is not that of the old nodes.
     """
 
     seed: int
@@ -44,12 +43,11 @@ class Run:
     pause_s: float = 0.1
     gap_max_s: float = GAP_MAX_S
     keys: bool = False
-    old_client: Program | None = None
 
     def run(self) -> tuple[Rolled, list[Judgement]]:
         """Run everything; return what was seen and the results of the checks."""
         self.directory.mkdir(parents=True)
-        programs = {"client-a": self.old_client or self.old, "client-b": TODAY}
+        programs = {"client-a": self.old, "client-b": TODAY}
         with started(self.directory, self.old, self.keys) as cluster:
             stage = Stage(cluster, self.seed, self.notify)
             with stage.loaded(programs, self.pause_s, self.gap_max_s):

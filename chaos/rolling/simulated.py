@@ -2,7 +2,7 @@
 
 The idea: a node's processes consist of the modules of its release (`release_loader`), on the same
 simulated disk, network and clock. The cluster starts with the older program, finalized at its
-release or at an earlier one. Nodes are restarted with either program at random moments, and an
+release. Nodes are restarted with either program at random moments, and an
 operator sometimes tries to finalize the cluster, mostly too early. It ends in one of three ways:
 all nodes run today's program and it is finalized, all go back, or they stay mixed. It must keep all
 its promises in each case, and replicas of both releases must have built the same state.
@@ -20,12 +20,11 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
-from aegis_cluster.broker.replica import producer_archive, producer_memory
 from aegis_cluster.broker.shard import Shard
 from aegis_cluster.cluster import controller as decisions
 from aegis_cluster.cluster.controller import assign_replicas
 from aegis_cluster.cluster.metadata_table import MetadataTable
-from aegis_cluster.testing.knobs import TINY_CACHE, knobs, patched
+from aegis_cluster.testing.knobs import knobs, patched
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator import operations
 from aegis_cluster.testing.simulator.node import SimulatedNode
@@ -49,8 +48,6 @@ ROLL_US: Final = 400 * MS
 """The mean time between two restarts with a chosen program."""
 FINALIZE_US: Final = 100 * MS
 EARLY_SHARE: Final = 0.3
-NEVER_FINALIZED_SHARE: Final = 1 / 4
-"""The share of runs whose cluster is still at a release before that of the older program."""
 
 
 @cache
@@ -93,10 +90,6 @@ class RolledProcess(SimulatedProcess):
             note_release=node.note_release,
         )
 
-    def read_later(self, job: Any, done: Any) -> None:
-        """Accept the name that `run_in_thread` has in the releases up to 0.6."""
-        self.run_in_thread(job, done)
-
     def compact_later(self, job: Any, done: Any) -> None:
         compact = module(self.node.release, "broker.maintenance.compaction").compact_here
         store = self._running.store
@@ -138,8 +131,6 @@ class RolledSimulation(Simulation):
 
     def _make_nodes(self) -> list[SimulatedNode]:
         self.plan.finalized = versions.PREVIOUS
-        if self._rolls.random() < NEVER_FINALIZED_SHARE:
-            self.plan.finalized = self._rolls.randrange(versions.FIRST, versions.PREVIOUS)
         return super()._make_nodes()
 
     def run(self) -> Report:
@@ -227,10 +218,6 @@ def _old_knobs(plan: Plan) -> AbstractContextManager[None]:
     """Replace the same constants in the older program."""
     wanted: list[tuple[ModuleType, str, Any]] = [(operations, "assign_replicas", _assign_replicas)]
     for place, name, value in knobs(plan):
-        if place in (producer_archive, producer_memory):  # release 0.5 has no archive
-            continue
-        if (place, name, value) in TINY_CACHE:
-            continue  # it keeps all streams in memory
         old = module(OLD, place.__name__.removeprefix("aegis_cluster."))
         wanted.append((old, name, _old_config(plan) if name == "new_config" else value))
     return patched(wanted)

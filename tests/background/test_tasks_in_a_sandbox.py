@@ -166,12 +166,12 @@ def test_the_commands_enqueue_show_list_and_cancel_tasks(aegis, engine, capsys):
         assert "Add --yes" in says(command, code=1)
         assert json.loads(says(f"{command} --yes --json"))[name] == count
     assert "give the topic" in says(f"task cancel {good} --key a", code=2)
-    limited = says("subscription update jobs workers --rate-limit 100/60s --limit-per-key 2")
+    limited = says("queue update jobs workers --rate-limit 100/60s --limit-per-key 2")
     assert "limit_per_key 2, rate_limit 100/m" in limited
     assert json.loads(says("queue pause jobs workers --json"))["paused"]
     assert "It is paused" in says("queue describe jobs workers")
     assert says("queue resume jobs workers") == "resumed workers\n"
     kept = json.loads(says("queue update jobs workers --keep-unfinished --json"))
     assert (kept["keep_unfinished"], kept["paused"]) == (True, False)
-    freed = json.loads(says("subscription update jobs workers --rate-limit unlimited --json"))
+    freed = json.loads(says("queue update jobs workers --rate-limit unlimited --json"))
     assert (freed["rate_limit"], freed["limit_per_key"], freed["has_tasks"]) == (None, 2, True)

@@ -25,7 +25,6 @@ from aegis_cluster.errors import (
     NotReady,
     PeerViolation,
     RequestTimeout,
-    UnsupportedVersion,
 )
 from aegis_cluster.ids import METADATA_LOG, Member
 from aegis_cluster.storage.types import LOG_BEGIN
@@ -294,19 +293,6 @@ def test_a_partition_without_a_leader_is_named(site):
         site.do(site.backup)
     assert not site.archive.files
     assert not site.is_pinned
-
-
-def test_a_node_of_an_earlier_release_is_named(site):
-    site.wait(1)
-    for shard in site.world.nodes[1].running():
-        shard.env.registry.handlers[Api.BACKUP_PIN] = refuse_as_unknown
-    with pytest.raises(UnsupportedVersion, match="runs a release without backups"):
-        site.do(site.backup)
-    assert not site.is_pinned
-
-
-def refuse_as_unknown(_):
-    raise UnsupportedVersion("This api is unknown.")
 
 
 def test_a_leader_counts_only_if_a_majority_has_its_term():

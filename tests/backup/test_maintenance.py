@@ -142,7 +142,7 @@ def test_an_archive_has_just_the_files_of_its_backups(seed):
 
 def test_a_manifest_with_a_right_checksum_and_wrong_content_is_refused():
     def checked(body, newer=0):
-        return encode_checked(kind="backup", version=versions.BACKUPS.since + newer, body=body)
+        return encode_checked(kind="backup", version=versions.BACKUPS.newest + newer, body=body)
 
     async def work(shelf):
         backup = await shelf.create()
@@ -258,8 +258,7 @@ def test_the_status_has_the_age_of_the_last_backup_also_after_a_restart():
         assert world.run(cluster_status(world.bootstrap, 9))["last_backup"]["age_seconds"] == 8
 
 
-@pytest.mark.parametrize(("release", "count"), [(versions.FAILED_BACKUPS.since, 2), (5, 0)])
-def test_failed_backups_are_counted_until_one_finishes(release, count):
+def test_failed_backups_are_counted_until_one_finishes():
     async def fail(engine):
         with pytest.raises(ConfigError):
             await engine.backup("nonsense://place")
@@ -271,13 +270,13 @@ def test_failed_backups_are_counted_until_one_finishes(release, count):
     def failed() -> int:
         return world.run(cluster_status(world.bootstrap, 9))["failed_backups"]
 
-    with simulated(0, nodes=1, finalized=release) as world:
+    with simulated(0, nodes=1) as world:
         ask(world, fail)
         ask(world, fail)
         world.nodes[0].kill()
         world.nodes[0].start()
         world.run(asyncio.sleep(3))
-        assert failed() == count
+        assert failed() == 2
         assert world.run(cluster_status(world.bootstrap, 9))["last_backup"] is None
         ask(world, back_up)
         assert failed() == 0

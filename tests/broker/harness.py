@@ -174,7 +174,7 @@ class Host:
     store: ShardStore | None = None
     transport: Transport | None = None
     boots: int = 0
-    finalized: int = versions.FIRST
+    finalized: int = versions.FLOOR
     """The release to which the cluster is finalized, according to the node's directory."""
     older: int = 0
     """The node greets others as this release does; 0 for today's."""

@@ -7,16 +7,13 @@ import logging
 import pytest
 
 from aegis_cluster import versions
-from aegis_cluster.errors import InvalidTopic, UnsupportedVersion
+from aegis_cluster.errors import UnsupportedVersion
 from aegis_cluster.wire.protocol import Api
-from tests.broker.harness import Client, Cluster, topic_fields
-
-LONG = "t" * 249
-"""Release 0.1 cannot store the hundredth log of a topic with this name."""
+from tests.broker.harness import Client, Cluster
 
 
 def upgraded(**options) -> Cluster:
-    """Starts nodes of the new release on data of release 0.1."""
+    """Starts nodes of the new release on data of the previous one."""
     cluster = Cluster(**options)
     cluster.registered()
     return cluster
@@ -36,9 +33,9 @@ def finalize(cluster: Cluster) -> None:
 def test_an_upgraded_cluster_is_finalized_on_request() -> None:
     cluster = upgraded(shards=2)
     cluster.tick(50)
-    assert releases(cluster) == {1}
+    assert releases(cluster) == {versions.PREVIOUS}
     client = Client(cluster, cluster.elect())
-    assert client.ask(Api.METADATA, [0, None]).fields[5] == 1
+    assert client.ask(Api.METADATA, [0, None]).fields[5] == versions.PREVIOUS
     finalize(cluster)
     cluster.until(
         lambda: all(cluster.host(node).finalized == versions.NEWEST for node in (1, 2, 3)),
@@ -90,7 +87,7 @@ def test_a_node_of_the_old_release_prevents_finalizing_and_is_refused_afterwards
     error = Client(cluster, cluster.elect()).refusal(Api.FINALIZE, [""])
     assert isinstance(error, UnsupportedVersion)
     assert f"node-{old.key.node} {runs}" in str(error)
-    assert releases(cluster) == {1}
+    assert releases(cluster) == {versions.PREVIOUS}
 
     cluster.kill(old)
     old.older = 0
@@ -150,36 +147,21 @@ def test_a_snapshot_of_the_metadata_keeps_the_release() -> None:
     assert list(again.slices()) == list(state.slices())
 
 
-def test_topics_that_the_old_release_cannot_store_are_refused_until_finalizing() -> None:
-    cluster = upgraded()
-    client = Client(cluster, cluster.elect())
-    error = client.refusal(Api.CREATE_TOPIC, topic_fields(LONG, partitions=200))
-    assert isinstance(error, InvalidTopic)
-    assert "run `aegis cluster finalize` first" in str(error)
-    assert client.ask(Api.CREATE_TOPIC, topic_fields(LONG[:200], partitions=2)).code == 0
-    finalize(cluster)
-    assert client.ask(Api.CREATE_TOPIC, topic_fields(LONG, partitions=200)).code == 0
-
-
-def test_a_single_node_finalizes_itself_when_a_topic_needs_it(caplog) -> None:
-    cluster = upgraded(nodes=1)
-    client = Client(cluster, cluster.elect())
-    assert client.ask(Api.CREATE_TOPIC, topic_fields("short", replicas=1)).code == 0
-    assert releases(cluster) == {1}
-    with caplog.at_level(logging.WARNING):
-        fields = topic_fields(LONG, partitions=200, replicas=1)
-        cluster.until(lambda: client.ask(Api.CREATE_TOPIC, fields).code == 0, "it is made")
-    assert releases(cluster) == {versions.LONG_TOPICS.since}
-    assert "This node finalizes its cluster at release 0.2" in caplog.text
+NEW = versions.FormatFeature("requests", "something new", versions.NEWEST)
 
 
 @pytest.mark.parametrize(
     ("nodes", "wanted", "release"),
-    [(1, str(versions.USERS), 2), (1, "not in the table", versions.NEWEST), (3, "a zone", 1)],
+    [
+        (1, str(NEW), versions.NEWEST),
+        (1, "what a client of the previous release names", versions.PREVIOUS),
+        (3, str(NEW), versions.PREVIOUS),
+    ],
 )
 def test_a_client_finalizes_a_single_node_as_far_as_it_needs_but_no_cluster(
-    nodes, wanted, release
+    nodes, wanted, release, monkeypatch
 ) -> None:
+    monkeypatch.setattr(versions, "FORMAT_FEATURES", (NEW,))
     cluster = upgraded(nodes=nodes)
     client = Client(cluster, cluster.elect())
     cluster.until(lambda: not client.ask(Api.FINALIZE, [wanted]).fields[1], "an answer")

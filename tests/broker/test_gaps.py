@@ -38,10 +38,9 @@ def feed():
     return new_feed()
 
 
-def new_feed(*, is_finalized=True):
+def new_feed():
     cluster = Cluster(limits=LIMITS)
-    if is_finalized:
-        finalize(cluster)
+    finalize(cluster)
     return Feed(cluster, cluster.topic(settings=COMPACTED).partitions[0].log_id)
 
 
@@ -72,21 +71,6 @@ def settle(feed):
 
     shrink(feed)
     feed.cluster.until(all_have(feed.cluster, feed.log_id, is_settled), "it is settled", 1_000)
-
-
-def test_a_topic_shrinks_after_finalize_without_another_write():
-    feed = new_feed(is_finalized=False)
-    cluster, log_id = feed.cluster, feed.log_id
-    feed.fill(60)
-    cluster.until(all_have(cluster, log_id), "all compact")
-    pass_time(cluster, 3 * compaction.EVERY_MS)
-    for host in cluster.alive:
-        assert set(closed_kinds(host, log_id)) == {FrameKind.NOOP, FrameKind.DATA}
-        assert len(host.partition(log_id).log.segments) > 4
-        assert not host.partition(log_id).settled.held
-    finalize(cluster)
-    shrink(feed)
-    assert [values(host, log_id) for host in cluster.alive] == [feed.wanted] * 3
 
 
 def test_a_replica_that_was_away_keeps_its_vote_and_knows_the_producers(feed):
@@ -207,9 +191,8 @@ def test_a_replica_with_gaps_and_without_its_snapshot_is_rebuilt(feed):
     cluster.until(settled(cluster, log_id), "it is rebuilt", 1_000)
 
 
-@pytest.mark.parametrize("is_finalized", [True, False])
-def test_an_old_tombstone_stays_for_its_time_after_its_first_pass(is_finalized):
-    feed = new_feed(is_finalized=is_finalized)
+def test_an_old_tombstone_stays_for_its_time_after_its_first_pass():
+    feed = new_feed()
     cluster, log_id = feed.cluster, feed.log_id
     feed.put(b"gone", b"value")
     feed.put(b"gone", None)
@@ -221,7 +204,7 @@ def test_an_old_tombstone_stays_for_its_time_after_its_first_pass(is_finalized):
     )
     passed_ms = cluster.now_ms
     pass_time(cluster, 3 * compaction.EVERY_MS)
-    for host in cluster.alive if is_finalized else ():
+    for host in cluster.alive:
         cluster.kill(host)
         host.start()
         cluster.until(settled(cluster, log_id), "it is back")
@@ -229,7 +212,7 @@ def test_an_old_tombstone_stays_for_its_time_after_its_first_pass(is_finalized):
     cluster.now_ms = passed_ms + COMPACTED.tombstone_retention_ms - 8_000
     pass_time(cluster, 7_000)
     assert all(1 in stored(host, log_id) for host in cluster.alive)
-    hosts = cluster.alive if is_finalized else [cluster.elect(log_id)]
+    hosts = cluster.alive
     cluster.until(
         lambda: all(1 not in stored(replica, log_id) for replica in hosts), "now it goes", 300
     )

@@ -13,7 +13,7 @@ from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cli.topics.topic_report import is_behind
 from aegis_cluster.client.admin import moves
 from aegis_cluster.client.admin.status import client_for, cluster_status, finalize
-from aegis_cluster.errors import NotEnoughReplicas, UnsupportedVersion
+from aegis_cluster.errors import NotEnoughReplicas
 from aegis_cluster.testing import simulated
 from aegis_cluster.wire.messages.moves import (
     AskMoves,
@@ -113,8 +113,6 @@ def test_a_dead_node_is_given_up_before_finalize_and_refused_when_it_returns():
             await operator.fill(8)
             world.nodes[0].kill()
             await asyncio.sleep(2)
-            with pytest.raises(UnsupportedVersion, match="finalize --without node-1"):
-                await operator.ask(ChangeNode("node-1", "decommission"))
             await finalize(world.bootstrap, 10, ["node-1"])
             planned = await operator.ask(ChangeNode("node-1", "decommission", dry_run=True))
             assert planned.count == 3
@@ -126,7 +124,7 @@ def test_a_dead_node_is_given_up_before_finalize_and_refused_when_it_returns():
             await asyncio.sleep(1)
             assert "node-1 was removed from its cluster" in world.nodes[0].ends[-1]
 
-    with simulated(nodes=4, shards=2, finalized=versions.MOVES.since - 1) as world:
+    with simulated(nodes=4, shards=2, finalized=versions.PREVIOUS) as world:
         world.run(main(world))
 
 

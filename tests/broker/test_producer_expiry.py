@@ -35,18 +35,14 @@ def keyed(producer: int, sequence: int = 0, attributes: int = 0) -> bytes:
     )
 
 
-@pytest.mark.parametrize(
-    ("cleanup", "is_finalized", "forgets"),
-    [("compact", True, True), ("compact", False, False), ("delete", True, False)],
-)
-def test_ended_producers_leave_every_snapshot(monkeypatch, cleanup, is_finalized, forgets):
+@pytest.mark.parametrize(("cleanup", "forgets"), [("compact", True), ("delete", False)])
+def test_ended_producers_leave_every_snapshot(monkeypatch, cleanup, forgets):
     monkeypatch.setattr(producer_expiry, "EXPIRY_MS", EXPIRY_TICKS * RAFT_TICK_MS)
     monkeypatch.setattr(producer_expiry, "EVERY_MS", 10 * RAFT_TICK_MS)
     monkeypatch.setattr(producer_memory, "CAPACITY", 20)  # some are in the archive
     cluster = Cluster()
     log_id = cluster.topic(settings=TopicSettings(cleanup=cleanup)).partitions[0].log_id
-    if is_finalized:
-        finalize(cluster)
+    finalize(cluster)
     client = Client(cluster, cluster.elect(log_id))
     for producer in range(LIVING, 50):
         client.stored(log_id, keyed(producer))

@@ -9,26 +9,21 @@ from aegis_cluster import versions
 from aegis_cluster.cluster import users
 from aegis_cluster.cluster.metadata import Finalize, SetUser
 from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
-from aegis_cluster.errors import Refused, UnsupportedVersion
+from aegis_cluster.errors import Refused
 from aegis_cluster.limits import TOKENS_MAX, USERS_MAX
 from aegis_cluster.logins.passwords import new_user
 from aegis_cluster.logins.tokens import new_token
 from aegis_cluster.wire.messages.users import User, user_to_fields
 from aegis_cluster.wire.protocol import Api
 from tests.broker.harness import Client
-from tests.broker.test_finalizing import finalize, upgraded
+from tests.broker.test_finalizing import upgraded
 
 ANN = new_user("ann", b"secret")
 
 
-def test_users_need_a_finalized_cluster_and_outlive_its_controller():
+def test_users_outlive_their_controller():
     cluster = upgraded(shards=2)
     adding = [user_to_fields(ANN), False]
-    error = Client(cluster, cluster.elect()).refusal(Api.USER_SET, adding)
-    assert isinstance(error, UnsupportedVersion)
-    assert "aegis cluster finalize" in str(error)
-
-    finalize(cluster)
     client = Client(cluster, cluster.elect())
     assert client.ask(Api.USER_SET, adding).code == 0
     assert client.ask(Api.USER_SET, adding).code == 0, "a repeat is no conflict"
@@ -64,8 +59,6 @@ def test_a_full_table_takes_no_more_users_and_fits_into_a_snapshot():
 def test_expired_tokens_make_space_and_the_others_outlive_a_snapshot():
     table = MetadataTable()
     table.apply(1, SetUser(ANN))
-    with pytest.raises(UnsupportedVersion):
-        users.add_token(table, new_token("ann", 1)[1])
     table.apply(2, Finalize(versions.NEWEST))
     for number in range(TOKENS_MAX):
         _, token = new_token("ann", 1, 100 * (number < 3))

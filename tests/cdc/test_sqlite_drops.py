@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import random
-import sqlite3
 
 import pytest
 
 from aegis_cluster.cdc import SQLiteSource, release_column
+from aegis_cluster.cdc.sqlite import triggers
+from aegis_cluster.cdc.sqlite.schema import trigger_sql
 from tests.cdc.model import Runner, replayed_tables
 
 TABLES = {
@@ -22,21 +23,14 @@ ROWS = "INSERT INTO t VALUES (1, 'x', 10, NULL), (2, 'y', NULL, NULL)"
 UNRELATED = "CREATE TABLE other (k PRIMARY KEY); CREATE INDEX j ON other (k); DROP TABLE other"
 
 
-def run(shop, connection, *steps, is_running=True, finalized_from=0):
+def run(shop, connection, *steps, scripts=(), is_running=True):
     """Let a connector catch up after each script. Returns the number of the table's snapshot rows
     in each step."""
 
     async def work():
-        step = 0
-
-        def source():
-            made = SQLiteSource(shop, tables=["t"])
-            made.may_use = lambda _: step >= finalized_from
-            return made
-
-        runner = Runner(source, 1, random.Random(1), crashes=0)
+        runner = Runner(lambda: SQLiteSource(shop, tables=["t"]), 1, random.Random(1), crashes=0)
         counts = []
-        for step, script in enumerate(steps):  # noqa: B007 - the source reads it
+        for script in steps or scripts:
             connection.executescript(script)
             await runner.drain()
             changes = runner.feed.changes()
@@ -92,16 +86,19 @@ def test_an_unrelated_migration_causes_no_snapshot(shop, connection, is_running)
     assert run(shop, connection, *steps, is_running=is_running) == [2, 0, 0, 0]
 
 
-def test_the_triggers_change_at_finalization_without_a_snapshot(shop, connection):
-    start = f"{TABLES['rowid']}; {ROWS}"
-    steps = start, "UPDATE t SET a = 3", "", "ALTER TABLE t DROP a"
-    assert run(shop, connection, *steps, finalized_from=2) == [2, 0, 0, 2]
+def test_the_triggers_of_release_0_6_are_replaced_without_a_snapshot(shop, connection, monkeypatch):
+    def without_drops(table, schema, *, allows_drops=True):
+        return trigger_sql(table, schema, allows_drops=False)
 
+    def steps():
+        with monkeypatch.context() as earlier:
+            earlier.setattr(triggers, "trigger_sql", without_drops)
+            yield f"{TABLES['rowid']}; {ROWS}"
+            yield "UPDATE t SET a = 3"
+        yield ""
+        yield "ALTER TABLE t DROP a"
 
-def test_the_triggers_of_release_0_6_stay_until_then(shop, connection):
-    run(shop, connection, f"{TABLES['rowid']}; {ROWS}", finalized_from=1)
-    with pytest.raises(sqlite3.OperationalError, match="_aegis_cdc"):
-        connection.execute("ALTER TABLE t DROP a")
+    assert run(shop, connection, scripts=steps(), is_running=False) == [2, 0, 0, 2]
 
 
 def test_a_renamed_column_can_be_released(shop, connection):

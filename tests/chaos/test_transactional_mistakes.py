@@ -61,8 +61,7 @@ def is_found(seed: int, faults: dict[str, int], load: dict[str, Any]) -> bool:
     """Whether a promise is broken. Errors do not count, since the mistake itself may raise them."""
     plan = transactional(seed, faults, **{"repeated": 0.0, "restarts": False, **load})
     if load is APPLIED_AGAIN:
-        # A snapshot would replace the compacted log, and release 0.3 makes one for each pass.
-        plan.snapshot_frames, plan.finalized = 100_000, 2
+        plan.snapshot_frames = 100_000
     simulation = Simulation(seed, plan)
     with pytest.MonkeyPatch.context() as patch:
         if load is CUT_OFF:

@@ -76,7 +76,7 @@ def test_the_help_imports_no_command_and_fits_a_terminal() -> None:
         "aegis_cluster.cli.output.terminal",
         "aegis_cluster.cli.app",
     ]
-    for name in app.COMMANDS.keys() - {"subscription"}:
+    for name in app.COMMANDS:
         assert any(line.startswith(f"  {name} ") for line in done.stdout.splitlines())
     assert max(map(len, done.stdout.splitlines()[:-1])) <= 80
 

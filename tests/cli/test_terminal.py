@@ -268,15 +268,15 @@ class TestOnAnEngine:
             engine.persistent_subscription("orders", "billing", max_deliveries=3) as jobs,
         ):
             next(jobs).park("no such customer")
-        said = " ".join(at_terminal("subscription describe orders billing")[0].split())
+        said = " ".join(at_terminal("queue describe orders billing")[0].split())
         assert "within 30s comes again; after 3 deliveries it is parked." in said
         assert "99 messages are not done" in said
         assert "1 is parked." in said
-        assert rows_of(at_terminal("subscription list")[0])[1][3] == "99"
+        assert rows_of(at_terminal("queue list")[0])[1][3] == "99"
 
     def test_empty_results_are_a_sentence(self, at_terminal):
         assert at_terminal("event append a --type X")[0] == "Appended 1 event to a: version 0.\n"
-        for command in ("event load b", "group list", "subscription list", "txn list", "user list"):
+        for command in ("event load b", "group list", "queue list", "txn list", "user list"):
             out, err = at_terminal(command)
             assert (out, " no " in err) == ("", True), command
 

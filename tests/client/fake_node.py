@@ -12,6 +12,7 @@ import asyncio
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster import versions
 from aegis_cluster.errors import AegisError, NotLeader
 from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, Term
 from aegis_cluster.testing.simulator.event_loop import SimulatedLoop
@@ -132,6 +133,8 @@ class FakeNode:
     def hello(self, _: Request) -> list[Any]:
         return Hello(PROTOCOL_VERSION, "peer", CLUSTER_ID, 1, "one", "boot", 0).to_fields()
 
+    release = versions.NEWEST
+
     def metadata(self, request: Request) -> list[Any]:
         info = NodeInfo(NodeId(1), "one", "node-1", "127.0.0.1", self.base_port, 1, "boot")
         names = sorted(self.topics) if request.fields[1] is None else request.fields[1]
@@ -140,7 +143,7 @@ class FakeNode:
             for name in names
             if (topic := self.topics.get(name))
         ]
-        return [CLUSTER_ID, 1, 1, [node_to_fields(info)], topics]
+        return [CLUSTER_ID, 1, 1, [node_to_fields(info)], topics, self.release]
 
     def produce(self, request: Request) -> list[Any]:
         items = request.fields[0]

@@ -8,8 +8,6 @@ from aegis_cluster import StreamingEngine
 from aegis_cluster.errors import InvalidTopic, TopicExists, TopicNotFound
 from aegis_cluster.limits import TOPIC_CHANGES_MAX
 from aegis_cluster.testing import simulated
-from aegis_cluster.wire import protocol
-from aegis_cluster.wire.protocol import Api
 
 
 def with_engine(test):
@@ -22,12 +20,7 @@ def with_engine(test):
         world.run(main(world))
 
 
-@pytest.mark.parametrize("is_known", [True, False])
-def test_each_change_gets_its_own_outcome(is_known, monkeypatch):
-    """is_known: the node has the request for several changes, unlike release 0.2."""
-    if not is_known:
-        monkeypatch.delitem(protocol.API_VERSIONS, Api.CHANGE_TOPICS)
-
+def test_each_change_gets_its_own_outcome():
     async def test(engine):
         outcomes = await asyncio.gather(
             engine.create_topic("a"),

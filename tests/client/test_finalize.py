@@ -18,8 +18,7 @@ from tests.client.fake_node import FakeNode, fake_node, run
 
 def of_release(node: FakeNode, release: int) -> None:
     """Make the node report this release of the cluster in its metadata."""
-    honest = node.metadata
-    node.answers[Api.METADATA] = lambda request: [*honest(request), release]
+    node.release = release
 
 
 def test_finalize_returns_the_new_release_of_the_cluster() -> None:
@@ -33,22 +32,6 @@ def test_finalize_returns_the_new_release_of_the_cluster() -> None:
             of_release(node, versions.FIRST)
             node.answers[Api.FINALIZE] = decide
             assert await status.finalize(node.endpoint, 10) == versions.name_of(versions.NEWEST)
-
-    run(test())
-
-
-def test_finalize_names_a_controller_that_runs_the_old_program() -> None:
-    async def test() -> None:
-        async with fake_node() as node:
-
-            def refuse(_) -> None:
-                raise UnsupportedVersion("There is no api 17 here.", api=17)  # as 0.1.0 does
-
-            node.answers[Api.FINALIZE] = refuse
-            with pytest.raises(
-                UnsupportedVersion, match=r"node-1 runs .* 0\.1\.0, .* Stop all nodes"
-            ):
-                await status.finalize(node.endpoint, 10)
 
     run(test())
 
@@ -68,8 +51,9 @@ def test_finalize_is_refused_while_a_controller_of_the_last_release_would_call_i
             def with_both(request) -> list:
                 found = old.metadata(request)
                 found[3].append(node_to_fields(second))
-                return [*found, versions.PREVIOUS]
+                return found
 
+            of_release(old, versions.PREVIOUS)
             old.answers[Api.METADATA] = with_both
             with pytest.raises(UnsupportedVersion, match=f"node-1 runs aegis-cluster {program}"):
                 await status.finalize(old.endpoint, 30)
@@ -107,27 +91,45 @@ def test_finalize_waits_for_a_silent_node_and_then_names_it() -> None:
     run(test())
 
 
+def test_a_client_refuses_a_cluster_that_was_never_finalized_but_can_finalize_it() -> None:
+    async def test() -> None:
+        async with fake_node() as node:
+            of_release(node, versions.FLOOR - 1)
+            cluster = ClusterClient([node.endpoint])
+            try:
+                with pytest.raises(UnsupportedVersion, match="Run `aegis cluster finalize`"):
+                    await cluster.connect(cluster.deadline(10))
+                node.answers[Api.FINALIZE] = lambda _: of_release(node, versions.FLOOR) or [1, ""]
+                await status.finalize(node.endpoint, 10)
+                await cluster.connect(cluster.deadline(10))
+            finally:
+                await cluster.close()
+
+    run(test())
+
+
+NEW = versions.FormatFeature("requests", "something new", versions.NEWEST)
+
+
 @pytest.mark.parametrize(("finalizes", "may"), [(True, True), (False, False)])
 def test_a_client_that_needs_a_new_format_finalizes_a_single_node(finalizes, may) -> None:
     async def test() -> None:
         async with fake_node() as node:
 
             def decide(request) -> list[int]:
-                assert request.fields == [str(versions.LOCAL_TIMES)]
-                of_release(node, versions.NEWEST if finalizes else versions.FIRST)
+                assert request.fields == [str(NEW)]
+                of_release(node, versions.NEWEST if finalizes else versions.PREVIOUS)
                 return [1, ""]
 
-            of_release(node, versions.FIRST)
+            of_release(node, versions.PREVIOUS)
             node.answers[Api.FINALIZE] = decide
             cluster = ClusterClient([node.endpoint])
             try:
                 await cluster.connect(cluster.deadline(10))
-                assert await cluster.supports_feature(versions.GREETING, cluster.deadline(10))
+                ignored = NEW._replace(is_passed_over=True)
+                assert await cluster.supports_feature(ignored, cluster.deadline(10))
                 assert node.count(Api.FINALIZE) == 0
-                assert (
-                    await cluster.supports_feature(versions.LOCAL_TIMES, cluster.deadline(10))
-                    is may
-                )
+                assert await cluster.supports_feature(NEW, cluster.deadline(10)) is may
             finally:
                 await cluster.close()
 

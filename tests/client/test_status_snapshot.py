@@ -5,12 +5,10 @@ from functools import partial
 import pytest
 
 from aegis_cluster import GroupDescription, Offset, StreamingEngine, TopicPartition
-from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.cli.consumers.lags import group_lags
 from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.client.admin.status_snapshot import OffsetBounds, keeping_up
 from aegis_cluster.client.read.lag import group_lag
-from aegis_cluster.event import Event, EventStore
 from aegis_cluster.monitoring.explain import gather
 from aegis_cluster.testing import simulated
 from tests.client.reports import LOG, replica, shard, snapshot_of
@@ -103,17 +101,5 @@ def test_the_marker_at_the_end_of_a_partition_is_no_lag():
         assert await reported() == (0, "idle")
         await engine.publish("t", 2)
         assert await reported() == (2, "no_members")
-
-    on_one_node(test)
-
-
-def test_the_limit_of_streams_is_explained():
-    async def test(engine, look, node):
-        await EventStore(engine, "e", partitions=1).append("a", Event("Opened"))
-        log = engine.cluster.metadata.topic("e").partitions[0].log_id
-        for running in node.running():
-            if log in running.env.partitions:
-                running.env.partitions[log].state.of(EventStateMachine)._streams_max = 1
-        assert (await gather.partition(look, "e/0")).findings[0].code == "limit_streams"
 
     on_one_node(test)

@@ -18,7 +18,6 @@ from aegis_cluster.cluster.metadata import (
     Command,
     CreateTopic,
     DeleteTopic,
-    Finalize,
     GrantProducerIds,
     Placement,
     RegisterNode,
@@ -34,7 +33,6 @@ from aegis_cluster.errors import (
     PeerViolation,
     TopicExists,
     TopicNotFound,
-    UnsupportedVersion,
 )
 from aegis_cluster.ids import GROUPS_TOPIC, LogId, LogIndex, NodeId, ProducerId
 from aegis_cluster.wire.descriptions import EVENT_STORE, Listener, NodeInfo, TopicSettings
@@ -79,23 +77,16 @@ def create(
     )
 
 
-def test_kafkas_configs_are_stored_once_the_cluster_is_finalized_and_keep_their_bytes() -> None:
+def test_kafkas_configs_keep_their_bytes() -> None:
     table, settings = table_of(1), TopicSettings(kafka_configs=(("segment.ms", "100"),))
-    with pytest.raises(UnsupportedVersion, match="finalize"):
-        create(table, settings=settings)
-    table.apply(LogIndex(2), Finalize(2))
     created = create(table, settings=settings)
     golden = Path(__file__).parents[1] / "data" / "golden" / "kafka-configs-v1.hex"
     stored = bytes.fromhex(golden.read_text())
     assert (CODEC.encode(created), CODEC.decode(stored)) == (stored, created)
 
 
-def test_the_addresses_of_a_broker_are_stored_once_the_cluster_is_finalized() -> None:
+def test_the_addresses_of_a_broker_are_stored() -> None:
     table, broker = table_of(1), replace(node(1), listeners=(Listener("", "a", 9092),))
-    table.apply(LogIndex(2), Finalize(2))
-    assert controller.register_node(table, broker) is None
-    assert controller.register_node(table, broker, noted=3) == RegisterNode(broker)
-    table.apply(LogIndex(3), Finalize(3))
     table.apply(LogIndex(4), controller.register_node(table, broker))
     assert reloaded(table).nodes == {broker.node: broker}
     assert controller.register_node(table, broker) is None

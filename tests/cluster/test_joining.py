@@ -8,8 +8,8 @@ from aegis_cluster.cluster.address_book import AddressBook, at_start
 from aegis_cluster.cluster.joining import admitted
 from aegis_cluster.cluster.metadata import RegisterNode, RemoveNode
 from aegis_cluster.config import NodeAddress
-from aegis_cluster.errors import ConfigError, UnsupportedVersion
-from tests.cluster.test_controller import node, table_of
+from aegis_cluster.errors import ConfigError
+from tests.cluster.test_controller import node
 from tests.cluster.test_internal_logs import do, finalized
 
 NEW = replace(node(9), node=1, name="new", boot_id="")
@@ -52,11 +52,6 @@ def test_a_node_that_other_machines_cannot_reach_is_refused():
     table = do(finalized(0), RegisterNode(replace(node(1), host="node-1.example")))
     with pytest.raises(ConfigError, match="Set `host`"):
         id_of(table, NEW)
-
-
-def test_no_node_is_added_before_the_cluster_is_finalized():
-    with pytest.raises(UnsupportedVersion, match="finalize"):
-        id_of(table_of(3), NEW)
 
 
 def at(*ports):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from aegis_cluster import versions
 from aegis_cluster.cluster import controller, recovery
-from aegis_cluster.cluster.metadata import CODEC, DeleteTopic
+from aegis_cluster.cluster.metadata import CODEC
 from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
 from aegis_cluster.ids import TERM_LEAP
 from aegis_cluster.wire.descriptions import TopicSettings
@@ -38,9 +38,3 @@ def test_each_generation_begins_above_the_last():
         last = table.topics["t"].leader_epoch(term)
         table = created(stored(table, controller.delete_topic(table, "t", seen)))
         assert table.topics["t"].leader_epoch(1) > last
-
-
-def test_nothing_is_stored_before_the_cluster_is_finalized():
-    table = MetadataTable(release=versions.EPOCH_BASES.since - 1)
-    register(table, 1)
-    assert controller.delete_topic(created(table), "t", 9) == DeleteTopic("t")

@@ -27,7 +27,6 @@ from aegis_cluster.errors import (
     ConfigError,
     NotEnoughReplicas,
     Refused,
-    UnsupportedVersion,
     WrongCluster,
 )
 from aegis_cluster.limits import MIB
@@ -244,12 +243,9 @@ def test_acts_can_be_repeated_and_contradicting_ones_are_refused():
         controller.register_node(cluster.table, replace(info, incarnation="new"))
 
 
-def test_nothing_new_is_stored_before_finalize_which_a_lost_node_need_not_block():
+def test_a_lost_node_need_not_block_finalize():
     table = Cluster().table
-    table.release = versions.MOVES.since - 1
-    with pytest.raises(UnsupportedVersion, match="finalize --without node-3"):
-        moves.require_finalized(table, down=[3])
-    assert not controller.register_node(table, replace(table.nodes[1], rack="a")).info.rack
+    table.release = versions.PREVIOUS
     running = {1: [controller.Running(versions.NEWEST, versions.PROGRAM)], 3: [None]}
     assert controller.finalize(table, running, without=["node-3"]) == Finalize(versions.NEWEST)
 

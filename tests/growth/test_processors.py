@@ -15,7 +15,7 @@ import pytest
 from aegis_cluster import Message
 from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.client.message import from_ms
-from aegis_cluster.errors import ConfigError, ProcessingFailed, StorageFailed, TransactionAborted
+from aegis_cluster.errors import ProcessingFailed, StorageFailed, TransactionAborted
 from aegis_cluster.stream import Count, Session, Sliding, StreamProcessor, Sum, TableSink
 from aegis_cluster.stream.admin.readers import affected_processors
 from aegis_cluster.stream.admin.reset import reset_application
@@ -601,21 +601,6 @@ def test_the_preview_names_windows_without_a_grace(tmp_path: Path, grace: Any) -
 
 
 # ---- state that cannot move
-
-
-def test_state_cannot_follow_a_growth_without_a_boundary(tmp_path: Path) -> None:
-    async def work(_: Any, engine: StreamingEngine) -> None:
-        shop = await Shop(engine, tmp_path).create()
-        running = await shop.app(total, "grown").start()
-        (reader,) = await affected_processors(engine, "grown")
-        assert reader.stops
-        await shop.grow(3)
-        with pytest.raises(ConfigError, match=r"had 2 partitions .* and has 3 now"):
-            await running.wait()
-        with pytest.raises(ConfigError, match="an older value may replace a newer one"):
-            await shop.app(total, "grown").start()
-
-    in_cluster(work, finalized=6)
 
 
 async def send_to(engine: StreamingEngine, partition: int, keys: list[str]) -> None:

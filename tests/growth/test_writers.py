@@ -178,18 +178,6 @@ def test_other_settings_change_with_the_partitions():
     in_cluster(work, replication_factor=1)
 
 
-def test_a_cluster_that_may_go_back_grows_without_a_boundary_and_says_so(caplog):
-    async def work(world, engine):
-        await engine.publish_many(TOPIC, round_of(0))
-        await engine.alter_topic(TOPIC, partitions=4)
-        await engine.publish_many(TOPIC, round_of(1))
-        assert (await described(engine)).growth.attempts == 0
-        assert {message.partition for message in await read_all(engine)} == {0, 1, 2, 3}
-
-    in_cluster(work, finalized=6)
-    assert "`aegis cluster finalize`" in caplog.text
-
-
 @pytest.mark.parametrize("has_outage", [False, True])
 def test_delayed_messages_that_fall_due_during_growths_keep_their_order(has_outage):
     rounds = 150

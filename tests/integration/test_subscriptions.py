@@ -125,23 +125,23 @@ def test_kills_lose_no_message_and_redeliver_no_acknowledged_one(tmp_path: Path)
             letters = await engine.history("numbers.dead", COUNT)
             assert sorted(letter.payload for letter in letters) == sorted(POISON)
 
-        shown = json.loads(nodes.run("subscription", "describe", "numbers", "work", "--json"))
+        shown = json.loads(nodes.run("queue", "describe", "numbers", "work", "--json"))
         assert (shown["unsettled"], shown["parked"], shown["max_deliveries"]) == (0, 0, 8)
-        assert "work" in nodes.run("subscription", "list", "--topic", "numbers")
-        replayed = nodes.run("subscription", "replay", "numbers", "work", "--only", "parked")
+        assert "work" in nodes.run("queue", "list", "--topic", "numbers")
+        replayed = nodes.run("queue", "replay", "numbers", "work", "--only", "parked")
         assert replayed.strip() == "replayed 0"
-        assert json.loads(nodes.run("subscription", "parked", "numbers", "work", "--json")) == []
-        nodes.run("subscription", "reset", "numbers", "work", "--to", "earliest", code=1)
+        assert json.loads(nodes.run("queue", "parked", "numbers", "work", "--json")) == []
+        nodes.run("queue", "reset", "numbers", "work", "--to", "earliest", code=1)
         for process in processes:
             process.kill()
             process.wait()
         await asyncio.to_thread(wait_until, lambda: not consumers(nodes), "nobody is in it", 40)
-        moved = nodes.run("subscription", "reset", "numbers", "work", "--to", "earliest", "--json")
+        moved = nodes.run("queue", "reset", "numbers", "work", "--to", "earliest", "--json")
         assert [message["offset"] for message in json.loads(moved)] == [0, 0]
-        shown = json.loads(nodes.run("subscription", "describe", "numbers", "work", "--json"))
+        shown = json.loads(nodes.run("queue", "describe", "numbers", "work", "--json"))
         assert sum(partition["lag"] for partition in shown["partitions"]) == COUNT
-        nodes.run("subscription", "delete", "numbers", "work")
-        nodes.run("subscription", "describe", "numbers", "work", code=1)
+        nodes.run("queue", "delete", "numbers", "work")
+        nodes.run("queue", "describe", "numbers", "work", code=1)
 
     try:
         with cluster(tmp_path / "cluster") as nodes:
@@ -154,7 +154,7 @@ def test_kills_lose_no_message_and_redeliver_no_acknowledged_one(tmp_path: Path)
 
 
 def consumers(nodes: RunningCluster) -> int:
-    shown = json.loads(nodes.run("subscription", "describe", "numbers", "work", "--json"))
+    shown = json.loads(nodes.run("queue", "describe", "numbers", "work", "--json"))
     return len(shown["consumers"])
 
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from aegis_cluster import ConfigError, sync
 from aegis_cluster.client.message import from_ms, now_ms
-from aegis_cluster.integrations.django.legacy.store import TaskStore, new_id
+from aegis_cluster.integrations.django.legacy.store import TaskStore
 from aegis_cluster.integrations.django.record import TaskRecord
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.postgres_server import postgres
@@ -68,10 +68,10 @@ def test_legacy_results_expire_and_leave_the_disk_but_a_deferred_task_stays_know
         await engine.create_topic("tasks.default")
         now = from_ms(now_ms())
         for id in ids:
-            await store.enqueue(record := TaskRecord("t", id=id))
+            await store.save(record := TaskRecord("t", id=id))
             await store.save(replace(record, status="SUCCESSFUL", finished_at=now))
-        ids.append(new_id(due := now + timedelta(days=20)))
-        await store.enqueue(TaskRecord("t", id=ids[-1], run_after=due))
+        ids.append("1" * 32)  # release 0.4 begins the id of a task that is 20 days away with 1
+        await store.save(TaskRecord("t", id=ids[-1], run_after=now + timedelta(days=20)), 1)
 
     async def look(store, engine):
         await asyncio.sleep(5)

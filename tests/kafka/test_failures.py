@@ -12,7 +12,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.errors import MessageSizeTooLargeError
 
-from aegis_cluster import StreamingEngine, versions
+from aegis_cluster import StreamingEngine
 from aegis_cluster.errors import NotLeader, TopicNotFound
 from aegis_cluster.ids import TopicPartition as Place
 from aegis_cluster.kafka.assembly import assemble
@@ -29,7 +29,6 @@ from aegis_cluster.kafka.records.offsets import EARLIEST
 from aegis_cluster.network.gateway_arguments import GatewayArguments
 from aegis_cluster.testing import simulated
 from chaos.gateways.kafka.requests.conversation import Conversation, batch
-from chaos.gateways.kafka.requests.transactions import begin
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
@@ -54,25 +53,6 @@ def test_a_client_finds_the_controller_through_a_node_that_does_not_know_it():
 
     with simulated(1, nodes=6) as world:
         assert world.run(main()) == ["orders"]
-
-
-def test_a_node_that_has_not_noted_the_release_yet_does_not_refuse_transactions(monkeypatch):
-    def cannot_note(_release):
-        raise OSError("The disk is full.")
-
-    async def main():
-        await asyncio.sleep(3)
-        monkeypatch.setattr(node, "note_release", cannot_note)
-        node.wipe()
-        node.start()
-        await asyncio.sleep(3)
-        assert [shard.finalizing.release for shard in node.running()] == [versions.FIRST]
-        with conversation(node.name) as talk:
-            return await begin(await talk.dial(), "sums")
-
-    with simulated(1) as world:
-        node = world.nodes[2]
-        assert world.run(main()).epoch == 0
 
 
 def test_aiokafka_does_not_take_a_missing_coordinator_for_a_group_without_offsets():

@@ -225,9 +225,9 @@ def test_every_config_is_described_as_it_was_set(broker, wire):
     ids=lambda text: text[:30],
 )
 def test_a_config_comes_back_as_kafka_shows_it(name, value, shown):
-    changed = settings_with(DEFAULTS, changes_for("t", DEFAULTS, {name: value}, stores=True))
+    changed = settings_with(DEFAULTS, changes_for("t", DEFAULTS, {name: value}))
     assert configs_of(changed, 1)[name] == shown
-    assert settings_with(changed, changes_for("t", changed, {name: None}, stores=True)) == DEFAULTS
+    assert settings_with(changed, changes_for("t", changed, {name: None})) == DEFAULTS
 
 
 def test_all_configs_together_can_be_stored_and_an_empty_policy_removes_nothing():
@@ -237,7 +237,7 @@ def test_all_configs_together_can_be_stored_and_an_empty_policy_removes_nothing(
         else config.default
         for name, config in CONFIGS.items()
     }
-    changes = changes_for("t", DEFAULTS, longest | {"cleanup.policy": ""}, stores=True)
+    changes = changes_for("t", DEFAULTS, longest | {"cleanup.policy": ""})
     settings = settings_with(DEFAULTS, changes)
     assert not settings.compacts
     assert not settings.deletes

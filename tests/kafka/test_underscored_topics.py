@@ -11,9 +11,6 @@ from aegis_cluster.errors import InvalidTopic
 from aegis_cluster.ids import INTERNAL_TOPICS, METADATA_TOPIC
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages.topics import DeleteTopicsRequest
-from aegis_cluster.wire.protocol import Api
-from tests.broker.harness import Client, Cluster, topic_fields
-from tests.broker.test_finalizing import finalize
 from tests.kafka.requests import batch, create, fetch, fetched, metadata, produce, produced
 from tests.kafka.wire import Wire, await_coordinators
 
@@ -65,13 +62,3 @@ def test_the_clusters_own_topics_stay_closed(kafka_module, name):
             wire.ask(DeleteTopicsRequest([], [name]), 1).responses[0].error_code,
         } == {ErrorCode.UNKNOWN_TOPIC_OR_PARTITION}
     assert name not in kafka_module.engine.list_topics()
-
-
-def test_it_is_refused_while_nodes_may_go_back_to_a_release_that_takes_it_for_its_own():
-    cluster = Cluster()
-    cluster.registered()
-    reply = Client(cluster, cluster.elect()).ask(Api.CREATE_TOPIC, topic_fields(NAME))
-    assert "aegis cluster finalize" in reply.fields[0]
-    finalize(cluster)
-    log_id = cluster.topic(NAME).partitions[0].log_id
-    assert Client(cluster, cluster.elect(log_id)).stored(log_id, batch(b"1")) == 0

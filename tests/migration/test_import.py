@@ -5,12 +5,10 @@ import json
 
 import pytest
 
-from aegis_cluster import StreamingEngine
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.errors import (
-    AegisError,
     InvalidBatch,
     InvalidTopic,
     SourceError,
@@ -21,10 +19,9 @@ from aegis_cluster.migration.options import ImportOptions
 from aegis_cluster.migration.preview import preview
 from aegis_cluster.migration.removing import plan_removal
 from aegis_cluster.schemas.store import SchemaStore
-from aegis_cluster.testing import simulated
 from aegis_cluster.wire.messages.records import ImportBatches, RestoreBatches
 from aegis_cluster.wire.restored_batches import empty_batches
-from tests.migration.rig import Move, moving
+from tests.migration.rig import moving
 
 
 async def topics_of(engine):
@@ -245,16 +242,6 @@ async def test_an_ordinary_topic_takes_no_gaps(move, request_type):
                 engine.cluster, info, 0, request, engine.deadline(5), try_s=5, parts=gap
             )
         assert (await engine.publish(name, "next")).offset == end
-
-
-def test_an_import_waits_for_finalize():
-    async def work(world):
-        async with StreamingEngine.connect(world.bootstrap) as engine:
-            with pytest.raises(AegisError, match="finalize"):
-                await Move(engine).copy()
-
-    with simulated(nodes=3, finalized=6) as world:
-        world.run(work(world))
 
 
 @moving

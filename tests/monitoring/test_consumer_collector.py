@@ -11,13 +11,13 @@ from datetime import UTC, datetime
 import msgspec
 import pytest
 
-from aegis_cluster import Background, Message, Schedule, Worker, versions
+from aegis_cluster import Background, Message, Schedule, Worker
 from aegis_cluster.broker.groups import reports
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.cli.consumers.consumer_commands import consumer_problems, show_consumers
 from aegis_cluster.client import reporter
 from aegis_cluster.client.admin.status import take_status_snapshot
-from aegis_cluster.errors import Forbidden, Misuse, UnsupportedVersion
+from aegis_cluster.errors import Forbidden, Misuse
 from aegis_cluster.event import Event, EventStore, Projection, ProjectionRunner
 from aegis_cluster.http.metrics.consumers import consumer_metrics
 from aegis_cluster.monitoring import lookup
@@ -147,29 +147,12 @@ def test_a_position_in_a_deleted_or_new_topic_is_no_lag(cluster, tmp_path):
     assert "created again" in found.unknown
 
 
-@pytest.mark.parametrize("cluster", [{"finalized": versions.REPORTS.since - 1}], indirect=True)
-def test_before_finalize_reports_are_shown_and_not_stored(cluster, tmp_path):
-    append(cluster)
-    task = cluster.start("app", projecting(tmp_path))
-    cluster.sleep(20)
-    assert look(cluster)[BALANCES].state == "running"
-    end(cluster, task)
-    assert look(cluster)[BALANCES].state == "stopped"
-    assert [shard.table.release for shard in cluster.shards] == [versions.REPORTS.since - 1]
-    cluster.world.nodes[0].kill()
-    cluster.world.nodes[0].start()
-    assert look(cluster) == {}
-
-
-@pytest.mark.parametrize("refusal", [Forbidden, UnsupportedVersion])
-def test_a_consumer_that_cannot_report_works_and_seldom_tries(
-    cluster, tmp_path, monkeypatch, refusal
-):
+def test_a_consumer_that_cannot_report_works_and_seldom_tries(cluster, tmp_path, monkeypatch):
     tries = []
 
     async def refuse(*_):
         tries.append(1)
-        raise refusal("No.")
+        raise Forbidden("No.")
 
     async def work(engine):
         async with ProjectionRunner(EventStore(engine), Balances(), tmp_path / "v.db") as runner:

@@ -16,7 +16,7 @@ from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.coordinators import ask_coordinator, commit_positions
 from aegis_cluster.client.read import many_groups
-from aegis_cluster.errors import Misuse, UnsupportedVersion
+from aegis_cluster.errors import Misuse
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.monitoring import groups, lookup
 from aegis_cluster.monitoring.states import summary_of
@@ -71,11 +71,8 @@ def spy(patch, owner, name, key=lambda *_: "calls"):
     return calls
 
 
-@pytest.mark.parametrize("replies", ["whole", "short", "of release 0.5"])
+@pytest.mark.parametrize("replies", ["whole", "short"])
 def test_the_bulk_says_what_single_requests_say(world, monkeypatch, replies):
-    async def ask_old_node(cluster, request, deadline):
-        raise UnsupportedVersion("This node does not know the request.")
-
     async def work(engine):
         single = [await engine.group(name).describe() for name in sorted(NAMES)]
         asked = spy(monkeypatch, ClusterClient, "ask", lambda _, __, request, *___: type(request))
@@ -86,8 +83,6 @@ def test_the_bulk_says_what_single_requests_say(world, monkeypatch, replies):
 
     if replies == "short":
         monkeypatch.setattr(requests, "DESCRIBED_ROWS", 3)
-    elif replies == "of release 0.5":
-        monkeypatch.setattr(many_groups, "ask_coordinator", ask_old_node)
     run(world, work)
 
 

@@ -27,7 +27,7 @@ from aegis_cluster.node.directory.lock import lock_directory
 from aegis_cluster.node.directory.run_file import write_run_file
 from aegis_cluster.node.processes import process_identity
 from aegis_cluster.node_config import NodeConfig
-from aegis_cluster.storage.files.checked_file import read_checked, write_checked
+from aegis_cluster.storage.files.checked_file import write_checked
 from aegis_cluster.storage.files.disk import RealDisk, RealFile, remove_tree
 
 if TYPE_CHECKING:
@@ -249,8 +249,7 @@ def identity_of(release: int) -> Identity:
 def test_the_identity_stores_the_release_of_the_cluster(tmp_path: Path) -> None:
     disk, directory = RealDisk(), str(tmp_path / "data")
     write_identity(disk, directory, identity_of(1))
-    _, body = read_checked(disk, f"{directory}/identity", kind="identity")
-    assert body["founders"] == [], "release 0.1 writes this field, too"
+    assert read_identity(disk, directory) == identity_of(versions.FLOOR)
     note_release(disk, directory, versions.NEWEST)
     assert read_identity(disk, directory) == identity_of(versions.NEWEST)
 
@@ -262,10 +261,10 @@ def test_a_new_cluster_starts_at_the_newest_release_and_a_joining_node_at_the_ol
     founded = format_nodes(RealDisk(), configs, plan_in(tmp_path))
     assert {identity.release for identity in founded} == {versions.NEWEST}
     joined = format_joining(RealDisk(), configs_in(tmp_path / "other")[0], "c" * 32)
-    assert joined.release == versions.FIRST
+    assert joined.release == versions.FLOOR
 
 
-@pytest.mark.parametrize("release", versions.RELEASES)
+@pytest.mark.parametrize("release", [versions.FLOOR, versions.NEWEST])
 def test_the_directory_of_every_release_is_opened(tmp_path: Path, release: int) -> None:
     disk, directory = RealDisk(), str(tmp_path / "data")
     write_identity(disk, directory, identity_of(release))

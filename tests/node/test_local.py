@@ -10,12 +10,11 @@ from typing import TYPE_CHECKING, Any
 import psutil
 import pytest
 
-from aegis_cluster import limits, versions
+from aegis_cluster import limits
 from aegis_cluster.errors import (
     ConfigError,
     NotReady,
     Unavailable,
-    UnsupportedVersion,
     WrongCluster,
 )
 from aegis_cluster.node.directory.identity import read_identity
@@ -232,31 +231,6 @@ def test_restart_works_for_running_and_for_stopped_nodes(cluster: Cluster) -> No
     assert after[1] == before[1]
     assert after[0] != before[0]
     assert after[2] != before[2]
-
-
-def test_a_node_does_not_skip_a_release_while_others_run(cluster: Cluster) -> None:
-    cluster.up(ClusterOptions())
-    before = cluster.pids()
-    programs = dict.fromkeys(ALL, "0.1.0")
-
-    def probe(endpoint: str, timeout: float) -> dict[str, Any]:
-        view = cluster.probe(endpoint, timeout)
-        return view | {
-            "nodes": [node | {"version": programs[node["name"]]} for node in view["nodes"]]
-        }
-
-    cluster._probe = probe
-    cluster.up(ClusterOptions())
-    said = r"node-2 runs aegis-cluster 0\.1\.0, .* Stop all nodes .* go through release 0\.2"
-    with pytest.raises(UnsupportedVersion, match=said):
-        cluster.restart("node-1")
-    assert cluster.pids() == before
-    cluster.kill("node-1")
-    programs["node-1"] = versions.PROGRAM
-    with pytest.raises(UnsupportedVersion, match=said):
-        cluster.up(ClusterOptions())
-    programs |= dict.fromkeys(ALL[1:], f"{versions.name_of(versions.PREVIOUS)}.0")
-    cluster.restart("node-1")
 
 
 def test_restart_waits_until_the_node_has_caught_up(cluster: Cluster) -> None:

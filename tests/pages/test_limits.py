@@ -48,7 +48,6 @@ TOLD = {
     "starts within the period of `rate_limit_per_key`": limits.SUBSCRIPTION_STARTS_MAX,
     "events per append": limits.EVENTS_PER_APPEND_MAX,
     "streams per append and partition": limits.STREAMS_PER_APPEND_MAX,
-    "event streams per partition": limits.STREAMS_PER_PARTITION_MAX,
     "event stream name": limits.STREAM_NAME_CHARS_MAX,
     "values per window": limits.STREAM_WINDOW_VALUES_MAX,
     "values in one `Collect`": limits.STREAM_COLLECTED_MAX,

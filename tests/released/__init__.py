@@ -1,10 +1,11 @@
-"""Tests that the public names, commands and stored data of every release still work."""
+"""Tests that the data of every release opens, and that the last one's interfaces still work."""
 
 from pathlib import Path
 
 FOLDER = Path(__file__).parents[1] / "data" / "released"
 RELEASES = sorted(FOLDER.glob("*/"))
 """A folder for each."""
+LAST = RELEASES[-1]
 
 
 def every(*names: str, older=()):
@@ -18,7 +19,7 @@ def every(*names: str, older=()):
         pytest.param(
             release / name,
             id=f"{release.name}/{name}",
-            marks=() if release == RELEASES[-1] else older,
+            marks=() if release == LAST else older,
         )
         for release in RELEASES
         for name in names

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from unittest.mock import patch
 
-import aegis_cluster.basics.system as system  # the path that earlier releases know too
+from aegis_cluster.host import system
 
 STORED = datetime(2026, 12, 1, tzinfo=UTC)
 SOON = STORED + timedelta(hours=2)

@@ -23,6 +23,7 @@ from aegis_cluster import StreamingEngine, config
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.cli.app import app
 from aegis_cluster.event import Event, EventStore
+from aegis_cluster.node_config import NodeConfig
 from tests.released.describe import MODULES, by_lines, commands, public_values
 
 KEYWORDS = {
@@ -117,7 +118,7 @@ def describe_defaults(folder: Path) -> dict[str, Any]:
         *of_arguments(),
         *of_commands(),
         *of_settings(config.StreamingConfig, "streaming"),
-        *of_settings(config.NodeConfig, "node"),
+        *of_settings(NodeConfig, "node"),
         *asyncio.run(of_new_topics(folder)).items(),
     ]
     return {place: defaults for place, defaults in places if defaults}

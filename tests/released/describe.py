@@ -43,7 +43,6 @@ MODULES = {
     "aegis_cluster.node.log_files": None,
     "aegis_cluster.stream": None,
     "aegis_cluster.stream.running": ["Running"],
-    "aegis_cluster.subscribe_config": None,
     "aegis_cluster.sync": None,
     "aegis_cluster.testing": None,
     "aegis_cluster.testing.kafka_broker": ["KafkaBroker", "kafka_broker"],
@@ -51,13 +50,10 @@ MODULES = {
     "aegis_cluster.testing.plan": ["Plan"],
     "aegis_cluster.testing.postgres_server": ["postgres"],
     "aegis_cluster.testing.pytest_plugin": None,
-    "aegis_cluster.testing.scheduler": ["SECOND"],
     "aegis_cluster.testing.simulation": ["run_seed"],
-    "aegis_cluster.testing.streams": None,
-    "aegis_cluster.testing.transactions.anomalies": None,
     "aegis_cluster.testing.verdicts.anomalies": None,
     "aegis_cluster.testing.world": ["World"],
-    "aegis_cluster.versions": ["NEWEST", "OLDEST", "PROGRAM", "RELEASES"],
+    "aegis_cluster.versions": ["NEWEST", "PROGRAM", "RELEASES"],
     "aegis_cluster.wire.batch": None,
 }
 

@@ -2,9 +2,8 @@
 
 import asyncio
 
-from aegis_cluster.node.identity import read_identity
-
 from aegis_cluster import StreamingEngine
+from aegis_cluster.node.directory.identity import read_identity
 from aegis_cluster.storage.files.disk import RealDisk
 
 

@@ -104,10 +104,9 @@ async def served(session):
     async with AsyncExitStack() as stack:
         parts = session, 1
         if versions.NEWEST > 2:
-            from aegis_cluster.http.schemas.examiner import in_this_process
-
             from aegis_cluster.http import access
             from aegis_cluster.http.own_node import OwnNode
+            from aegis_cluster.schemas.examiner import in_this_process
 
             control = getattr(access, "AccessControl", None) or access.Gate  # up to 0.5
             listener = getattr(access, "GatewayListener", None) or access.Entrance

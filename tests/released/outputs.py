@@ -16,8 +16,6 @@ from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
-from aegis_cluster.node.free_ports import free_base_port
-from aegis_cluster.node.node_files import bootstrap_of, load_nodes
 from click.testing import CliRunner
 
 import aegis_cluster
@@ -25,6 +23,8 @@ from aegis_cluster import Schedule, sync, versions
 from aegis_cluster.cdc import SQLiteSource
 from aegis_cluster.cli.app import run
 from aegis_cluster.errors import ProducerFenced, TransactionAborted
+from aegis_cluster.node.local_cluster.free_ports import free_base_port
+from aegis_cluster.node.local_cluster.node_files import bootstrap_of, load_nodes
 from aegis_cluster.stream import TableSink
 from chaos.rolling.programs import Program
 from tests.released.describe import by_lines
@@ -68,7 +68,7 @@ event append account-1 --type Opened --expected-version 7 --json
 event load account-1 --json
 txn list --json
 txn describe nobody --json
-subscription list --json
+queue list --json
 keys new worker --json
 keys secret --json
 user add ann --json
@@ -101,10 +101,10 @@ keys show worker.key --json
 consume jobs --from earliest --to-end --json --group counters
 find jobs --key k --json
 sql FROM"jobs" --json
-subscription list --topic jobs --json
-subscription describe jobs workers --json
-subscription parked jobs workers --json
-subscription dead jobs workers --traceback --json
+queue list --topic jobs --json
+queue describe jobs workers --json
+queue parked jobs workers --json
+queue dead jobs workers --traceback --json
 explain subscription jobs/workers --watch 10ms --json
 txn list --open --json
 txn describe open --json
@@ -183,13 +183,13 @@ event list account- --topic bank --json
 schedule list --json
 schedule delete reports nightly --json
 schedule delete reports nightly --json --timeout 30s
-subscription update jobs workers --max-deliveries 7 --json
+queue update jobs workers --max-deliveries 7 --json
 later cancel RECEIPT --json
 POST /ui/api/later/jobs/cancel {"id":"RECEIPT"}
-subscription replay jobs workers --json
+queue replay jobs workers --json
 POST /ui/api/queues/jobs/workers/replay {"all":true}
-subscription reset jobs workers --to earliest --json
-subscription delete jobs workers --json
+queue reset jobs workers --to earliest --json
+queue delete jobs workers --json
 txn abort open --json
 cdc stop --json
 """
@@ -209,14 +209,14 @@ queue update mails mailers --max-deliveries 7 --json
 task retry mails:0 --json
 task dismiss mails:1 --yes --json
 queue dismiss mails mailers --only parked --yes --json
-subscription dismiss mails mailers --only parked --yes --json
+queue dismiss mails mailers --only parked --yes --json
 queue replay mails mailers --json
 queue pause mails mailers --json
 queue resume mails mailers --json
-subscription pause mails mailers --json
-subscription resume mails mailers --json
+queue pause mails mailers --json
+queue resume mails mailers --json
 queue purge mails mailers --yes --json
-subscription purge mails mailers --yes --json
+queue purge mails mailers --yes --json
 queue reset mails mailers --to earliest --json
 queue delete mails mailers --json
 group reset counters --to earliest --json

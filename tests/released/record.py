@@ -27,23 +27,21 @@ def run(program: Program, module: str, *arguments: object, python=sys.executable
 
 def never_finalized(program: Program, folder: Path) -> None:
     """Let the release fill a directory that the first one has created."""
-    run(released(versions.FIRST_PROGRAM), "tests.released.program", folder, "begin")
+    run(released("0.1.0"), "tests.released.program", folder, "begin")
     run(program, "tests.released.program", folder)
 
 
 def cluster(program: Program, folder: Path) -> None:
-    """Fill three nodes through all doors that the release has, and stop them."""
-    has_doors = program.version != versions.FIRST_PROGRAM
+    """Fill three nodes through all their listeners, and stop them."""
     try:
         program.aegis(folder, "cluster", "up", "--base-port", str(stopped.BASE_PORT))
         run(program, "tests.released.program", folder, "store", bootstrap_of(load_nodes(folder)))
-        if has_doors:
-            add = "aegis_cluster.cli", "user", "add", gateways.USER
-            run(program, *add, input=gateways.PASSWORD, cwd=folder)
-            program.aegis(folder, "cluster", "down")
-            stopped.add_doors(folder)
-            program.aegis(folder, "cluster", "up")
-            run(program, "tests.released.gateways", "store", *stopped.listeners_of(folder))
+        add = "aegis_cluster.cli", "user", "add", gateways.USER
+        run(program, *add, input=gateways.PASSWORD, cwd=folder)
+        program.aegis(folder, "cluster", "down")
+        stopped.add_doors(folder)
+        program.aegis(folder, "cluster", "up")
+        run(program, "tests.released.gateways", "store", *stopped.listeners_of(folder))
     finally:
         program.aegis(folder, "cluster", "down")
 
@@ -96,11 +94,9 @@ ARCHIVES = {
     "topics.tar.gz": topics.store,
 }
 SINCE = {
-    "routes.json": 2,
     "doors.tar.gz": 2,
     "never-finalized.tar.gz": 2,
     "shop.tar.gz": 3,
-    "three-nodes.json": 3,
     "reports.tar.gz": 4,
     "postgres.tar.gz": 4,
     "django.tar.gz": 4,
@@ -110,13 +106,12 @@ SINCE = {
     "secret-cluster.tar.gz": 5,
     "typed-tasks.tar.gz": 6,
     "dialect.tar.gz": 6,
-    "manual.json": 7,
     "never-finalized-cluster.tar.gz": 7,
     "workflows.tar.gz": 7,
     "definitions.tar.gz": 7,
     "topics.tar.gz": 7,
 }
-"""The first release that has a file, unless all have it."""
+"""The first release that has an archive, unless all have it."""
 
 
 def text_of(program: Program, name: str, *arguments: object) -> str:
@@ -125,9 +120,10 @@ def text_of(program: Program, name: str, *arguments: object) -> str:
 
 
 def missing(release: str) -> list[str]:
-    """The names of the files that the folder of a release lacks."""
+    """The files that the folder of a release lacks. Only the last one keeps its interfaces."""
     number = versions.release_of(release)
-    names = [name for name in TEXTS | ARCHIVES if SINCE.get(name, versions.FIRST) <= number]
+    names = [name for name in ARCHIVES if SINCE.get(name, versions.FIRST) <= number]
+    names += TEXTS if number == versions.PREVIOUS else ()
     return sorted(name for name in names if not (FOLDER / release / name).exists())
 
 

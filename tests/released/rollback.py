@@ -1,10 +1,10 @@
-"""A program of release 0.6 with processors, a connector and a mirror: python rollback.py WORD...
+"""A program with processors, a connector and a mirror: python rollback.py WORD...
 
 It adds input, processes it, and compares all results with what the input gives.
 
 crash: end the process while records wait in a repartition topic.
-cents: the version that counts cents. convert: it converts its state, which needs release 0.7.
-replay: replay the dead letters, which needs that too.
+cents: the version that counts cents. convert: it converts its state.
+replay: replay the dead letters.
 revised: the processor has a higher revision, so that it stores its topology again.
 """
 

@@ -2,9 +2,6 @@
 
 python -m tests.released.tasks store FOLDER     # at the date `STORED`
 python -m tests.released.tasks continue FOLDER  # prints the results before and after workers ran
-python -m tests.released.tasks grow FOLDER      # a running worker sees the directory finalized
-python -m tests.released.tasks work FOLDER      # runs the tasks until its input ends
-python -m tests.released.tasks ask FOLDER       # prints the results of a release's worker
 """
 
 from __future__ import annotations
@@ -15,7 +12,6 @@ import sys
 import time
 from datetime import datetime, timedelta
 from pathlib import Path
-from subprocess import PIPE, Popen
 from unittest.mock import patch
 
 import django
@@ -23,7 +19,6 @@ from django.conf import settings
 from django.tasks import default_task_backend, task
 
 from aegis_cluster import sync, versions
-from aegis_cluster.client.portal import result_of
 from aegis_cluster.integrations.django import TaskBackend, workers
 from aegis_cluster.sync import engine as sync_engine
 from tests.released.dates import SOON, STORED, booted_at
@@ -119,47 +114,13 @@ def go_on() -> None:
     json.dump([before, results(ids)], sys.stdout)
 
 
-def grow() -> None:
-    def release_after(task) -> int:
-        result = task.enqueue()
-        wait_until(lambda: result.refresh() or result.status == "SUCCESSFUL", "the task has run")
-        return portal_and_engine(default_task_backend.engine)[1].cluster.metadata.release
-
-    settings.TASKS["default"]["OPTIONS"]["result_ttl"] = "30d"
-    with sync.Background(default_task_backend.engine, *workers()):
-        releases = [release_after(echo), release_after(echo.using(priority=1))]
-    json.dump([releases, queue().describe().config.result_ttl], sys.stdout)
-
-
-def work_on() -> None:
-    with sync.Background(default_task_backend.engine, *workers()):
-        os.write(sys.stdout.fileno(), b"working\n")
-        sys.stdin.read()
-
-
-def ask() -> None:
-    environment = os.environ | {"PYTHONPATH": Path("path of the release").read_text()}
-    # The first process serves the directory.
-    portal, engine = portal_and_engine(default_task_backend.engine)
-    command = [sys.executable, "-P", "-m", "tests.released.tasks", "work", "."]
-    with Popen(command, env=environment, stdin=PIPE, stdout=PIPE) as worker:
-        assert worker.stdout.readline()
-        portal.run(result_of(lambda: engine.cluster.finalize("", engine.deadline(None))))
-        ids = {"done": echo.enqueue(1).id, "failed": succeed_at.enqueue(3).id}
-        wait_until(
-            lambda: all(result["times"][-1] for result in results(ids).values()), "both have ended"
-        )
-    assert not default_task_backend.cancel(ids["done"])
-    json.dump([ids, results(ids)], sys.stdout)
-
-
 def queue():
     return default_task_backend.engine.persistent_subscription("tasks.default", "django")
 
 
 def main(verb: str, folder: str) -> None:
     os.chdir(folder)
-    step = {"store": store, "continue": go_on, "grow": grow, "work": work_on, "ask": ask}[verb]
+    step = {"store": store, "continue": go_on}[verb]
     with (
         booted_at(STORED if step is store else SOON),
         patch("aegis_cluster.integrations.django.backend.datetime", Dated),

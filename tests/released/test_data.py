@@ -17,10 +17,10 @@ from tests.released.record import missing
 
 @pytest.fixture(params=["as stored", pytest.param("finalized", marks=pytest.mark.release)])
 def folder(request, file, tmp_path):
-    """The unpacked file, years later. The test must not change its release."""
+    """The unpacked file, years later. Opening it raises its release no further than needed."""
     folder = tmp_path / "data"
     unpack(file, folder)
-    release = versions.FIRST if "never" in file.name else versions.release_of(file.parent.name)
+    release = versions.FLOOR
     with booted_at(YEARS_LATER):
         if request.param == "finalized":
             finalize(folder)

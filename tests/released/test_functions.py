@@ -1,4 +1,4 @@
-"""An upgrade or a rollback alone is no edit of a function, and hides none."""
+"""An upgrade alone is no edit of a function, and hides none."""
 
 from __future__ import annotations
 
@@ -41,13 +41,6 @@ def test_an_upgrade_rebuilds_nothing_and_a_later_edit_is_noticed(run):
 def test_an_edit_that_comes_with_the_upgrade_is_noticed(run):
     run("0.5.0")
     assert run(factor=10) == EDITED
-
-
-@pytest.mark.release
-def test_a_rollback_rebuilds_nothing(run):
-    run("0.5.0")
-    for release in (None, "0.5.0", None):
-        assert run(release) == UNCHANGED
 
 
 @pytest.mark.release

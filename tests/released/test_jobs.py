@@ -104,8 +104,7 @@ def test_tasks_continue_from_every_state(file, folder, is_finalized):
     if is_finalized:
         finalize(folder)
     go_on(folder)
-    stored = versions.release_of(file.parent.name)
-    assert release_of(folder) == (versions.NEWEST if is_finalized else stored)
+    assert release_of(folder) == (versions.NEWEST if is_finalized else versions.FLOOR)
 
 
 @every("jobs.tar.gz")
@@ -143,4 +142,4 @@ def test_celerys_results_are_kept_and_its_messages_and_chords_continue(file, fol
     calls = json.loads((folder / "calls.json").read_text())
     assert calls.index(["urgent"]) < calls.index(["waiting"])
     assert len(calls) == 6, "a task has run again"
-    assert release_of(folder) == versions.release_of(file.parent.name)
+    assert release_of(folder) == versions.FLOOR

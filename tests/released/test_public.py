@@ -1,43 +1,36 @@
-"""Names, arguments, commands, routes and JSON fields of every release still work."""
+"""The names in the last release's manual still work, and its commands, routes and JSON fields."""
 
 from __future__ import annotations
 
 import asyncio
 import copy
 import json
-from typing import TYPE_CHECKING, Any
+import subprocess
+import sys
+from typing import Any
 
 import pytest
 
-from aegis_cluster import Message, StreamingEngine
 from chaos.rolling.programs import TODAY
-from tests.released import FOLDER, RELEASES, every
-from tests.released.describe import describe_commands, describe_names, parameters
+from tests.released import LAST, every, manual
+from tests.released.breaks import unplanned
+from tests.released.describe import describe_commands, describe_names
 from tests.released.record import text_of
 from tests.released.routes import describe_doors
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-WITHIN_THE_PACKAGE = {
-    "Producer": {"publish", "publish_many"},
-    "StreamingEngine": {"background", "forget", "go_back", "started"},
-    "Subscriber": {
-        "begin", "commit_within", "committed_within", "go_back_for", "hand_out_again", "handled",
-        "is_committed_by", "is_waiting", "positions_in_hand", "stop",
-    },
-    "Transaction": {"drop", "send_encoded"},
-}  # fmt: skip
-"""Methods that the package's classes used to call on each other. They still work, and `help`
-omits them."""
-
-every_release = pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+SHOWN = set(json.loads((LAST / "manual.json").read_text()))
 
 
-def promised(release: Path, commands: bool) -> dict[str, Any]:
-    """Return the commands or the names of a release; names begin with `aegis_`."""
-    found: dict[str, Any] = json.loads((release / "public.json").read_text())
-    return {name: was for name, was in found.items() if name.startswith("aegis_") != commands}
+def promised(commands: bool) -> dict[str, Any]:
+    """Return the commands of the last release, or the names that its manual shows."""
+    found: dict[str, Any] = json.loads((LAST / "public.json").read_text())
+    if commands:
+        return {name: was for name, was in found.items() if not name.startswith("aegis_")}
+    names = {name: was for name, was in found.items() if name in SHOWN}
+    for name, was in names.items():
+        members = was.get("members", {}).items()
+        was["members"] = {member: each for member, each in members if f"{name}.{member}" in SHOWN}
+    return names
 
 
 def broken_call(then: list[list[Any]], now: list[list[Any]]) -> str | None:
@@ -118,60 +111,30 @@ def broken_commands(then: dict[str, Any], now: dict[str, Any]) -> list[str]:
     return found
 
 
-@every_release
-def test_every_public_name_accepts_its_earlier_calls(release: Path) -> None:
-    within = {
-        f"aegis_cluster.{prefix}{owner}.{name} is gone"
-        for owner, names in WITHIN_THE_PACKAGE.items()
-        for name in names
-        for prefix in ("", "engine.")
-    }
-    found = broken_names(promised(release, commands=False), describe_names())
-    within |= {
-        f"aegis_cluster.sync.{name} is gone" for name in ("Inner", "P", "T")
-    }  # type variables
-    assert [entry for entry in found if entry not in within] == []
+def test_every_name_of_the_manual_exists() -> None:
+    assert unplanned(f"{name} is gone" for name in sorted(SHOWN) if not manual.exists(name)) == []
 
 
-def test_methods_that_help_omits_still_work(tmp_path: Path) -> None:
-    then = promised(RELEASES[0], commands=False)
-
-    async def work() -> None:
-        async with StreamingEngine.open(tmp_path) as engine:
-            await engine.create_topic("t")
-            producer = engine.producer(transactional_id="x")
-            async with engine.producer() as plain, engine.subscribe("t") as subscriber, producer:
-                soon = asyncio.get_running_loop().time() + 10
-                assert (await plain.publish("t", Message(payload=1), soon)).offset == 0
-                assert len(await plain.publish_many("t", [2, 3], None, soon)) == 1
-                async with producer.transaction() as transaction:
-                    owners = {
-                        "Producer": plain,
-                        "StreamingEngine": engine,
-                        "Subscriber": subscriber,
-                        "Transaction": transaction,
-                    }
-                    assert owners.keys() == WITHIN_THE_PACKAGE.keys()
-                    for owner, description in owners.items():
-                        members = then[f"aegis_cluster.{owner}"]["members"]
-                        for name in WITHIN_THE_PACKAGE[owner]:
-                            found = getattr(description, name)
-                            if "call" in members[name] and owner != "StreamingEngine":
-                                now = parameters(found)
-                                assert broken_call(members[name]["call"], now) is None, name
-
-    asyncio.run(work())
+def test_every_name_of_the_manual_accepts_its_earlier_calls() -> None:
+    assert unplanned(broken_names(promised(commands=False), describe_names())) == []
 
 
-@every_release
-def test_every_command_accepts_its_earlier_options_and_arguments(release: Path) -> None:
+def test_importing_the_package_installs_no_import_hook() -> None:
+    program = (
+        "import sys; before = [*sys.meta_path]; from aegis_cluster import StreamingEngine;"
+        " assert sys.meta_path == before"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_every_command_accepts_its_earlier_options_and_arguments() -> None:
     from aegis_cluster.cli.app import app
 
-    assert broken_commands(promised(release, commands=True), describe_commands(app)) == []
+    assert unplanned(broken_commands(promised(commands=True), describe_commands(app))) == []
 
 
 def test_a_missing_name_and_a_missing_command_are_found() -> None:
-    names, commands = (promised(RELEASES[0], commands=kind) for kind in (False, True))
+    names, commands = (promised(commands=kind) for kind in (False, True))
     now = copy.deepcopy(names)
     engine = now["aegis_cluster.StreamingEngine"]["members"]
     del engine["publish_many"]
@@ -215,25 +178,25 @@ def broken_outputs(then: Any, now: Any, place: str) -> list[str]:
 )
 def test_exit_codes_and_json_fields_of_commands_have_not_changed(name, tmp_path) -> None:
     now = json.loads(text_of(TODAY, name, tmp_path))
-    for file in FOLDER.glob(f"*/{name}"):
-        then = json.loads(file.read_text())
-        assert [
-            found for line in then for found in broken_outputs(then[line], now[line], line)
-        ] == []
-        assert {line: was["code"] for line, was in then.items()} == {
-            line: now[line]["code"] for line in then
-        }
-        assert [line for line in then if then[line]["json"] and not now[line]["json"]] == []
+    then = json.loads((LAST / name).read_text())
+    findings = [f"{line} is gone" for line in then.keys() - now.keys()]
+    for line in then.keys() & now.keys():
+        findings += broken_outputs(then[line], now[line], line)
+        if then[line]["code"] != now[line]["code"]:
+            findings.append(f"{line} has the exit code {now[line]['code']}")
+        if then[line]["json"] and not now[line]["json"]:
+            findings.append(f"{line} prints no JSON")
+    assert unplanned(sorted(findings)) == []
 
 
 def test_the_sessions_have_the_fields_of_every_released_command_that_prints_json() -> None:
-    files = [RELEASES[-1] / name for name in ("outputs.json", "three-nodes.json")]
+    files = [LAST / name for name in ("outputs.json", "three-nodes.json")]
     lines = [
         line for file in files for line, was in json.loads(file.read_text()).items() if was["json"]
     ]
     left_out = [
         command
-        for command, parameters in promised(RELEASES[-1], commands=True).items()
+        for command, parameters in promised(commands=True).items()
         if any("--json" in parameter["names"] for parameter in parameters)
         and not any(f"aegis {line}".startswith(f"{command} ") for line in lines)
     ]
@@ -248,7 +211,7 @@ def routes(tmp_path_factory):
 @pytest.mark.slow
 @every("routes.json")
 def test_routes_metrics_and_kafkas_requests_have_not_changed(file, routes) -> None:
-    assert broken_outputs(json.loads(file.read_text()), routes, "") == []
+    assert unplanned(broken_outputs(json.loads(file.read_text()), routes, "")) == []
 
 
 def test_a_missing_field_and_a_changed_type_are_found() -> None:

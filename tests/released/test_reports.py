@@ -12,7 +12,7 @@ import pytest
 from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.errors import OffsetOutOfRange
 from aegis_cluster.event import Event
-from chaos.rolling.programs import TODAY, released
+from chaos.rolling.programs import TODAY
 from tests.integration.golden import unpack
 from tests.needs import needs_django6, needs_postgres
 from tests.released import every, outputs, program, record, reports
@@ -138,8 +138,7 @@ def test_everything_continues(file, folder, date, is_finalized):
         with booted_at(date):
             finalize(folder)
     go_on("sqlite", folder, date)
-    theirs = versions.release_of(file.parent.name)
-    assert release_of(folder) == (versions.NEWEST if is_finalized else theirs)
+    assert release_of(folder) == (versions.NEWEST if is_finalized else versions.FLOOR)
 
 
 @every("reports.tar.gz", older=pytest.mark.release)
@@ -164,7 +163,7 @@ def test_djangos_results_are_kept_and_its_tasks_run(file, folder):
     before, after = json.loads(record.with_django(TODAY, "continue", folder))
     failed = ["builtins.ValueError"] * 2
     assert before == json.loads((folder / "results.json").read_text())
-    if versions.release_of(file.parent.name) >= versions.TASKS.since:
+    if versions.release_of(file.parent.name) >= 5:  # the first one with states of tasks
         cancelled = ["FAILED", 0, ["aegis_cluster.errors.TaskCancelled"], None]
         assert before.pop("cancelled")["outcome"] == after.pop("cancelled")["outcome"] == cancelled
         assert before.pop("urgent")["outcome"] == ["READY", 0, [], None]
@@ -182,27 +181,4 @@ def test_djangos_results_are_kept_and_its_tasks_run(file, folder):
         "failed": ["SUCCESSFUL", 3, failed, 3],
         "waiting": ["SUCCESSFUL", 1, [], [["waiting"], {}]],
         "in an hour": ["SUCCESSFUL", 1, [], [["soon"], {}]],
-    }
-
-
-@needs_django6
-@every("django.tar.gz")
-def test_only_a_new_option_of_djangos_tasks_finalizes_a_directory(file, folder):
-    releases, result_ttl = json.loads(record.with_django(TODAY, "grow", folder))
-    written = versions.release_of(file.parent.name)
-    assert releases == [written, max(written, 5)]
-    assert result_ttl == "30d"
-
-
-@needs_django6
-@pytest.mark.release
-@every("django.tar.gz")
-def test_a_worker_of_the_release_gives_results_to_the_tasks_of_a_finalized_directory(file, folder):
-    path = released(file.parent.name).environment["PYTHONPATH"]
-    (folder / "path of the release").write_text(path)
-    ids, results = json.loads(record.with_django(TODAY, "ask", folder))
-    assert all(id.startswith("tasks.default:") for id in ids.values())
-    assert {result["id"]: result["outcome"] for result in results.values()} == {
-        ids["done"]: ["SUCCESSFUL", 1, [], [[1], {}]],
-        ids["failed"]: ["FAILED", 2, ["builtins.ValueError"] * 2, None],
     }

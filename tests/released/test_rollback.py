@@ -1,4 +1,4 @@
-"""Release 0.6 goes on with what today's processors, connectors and mirrors store, and back."""
+"""The previous release goes on with what today's processors, connectors and mirrors store."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from chaos.rolling.programs import TODAY, NotThere, released
+from chaos.rolling.programs import PREVIOUS, TODAY, NotThere, released
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def test_two_releases_take_turns_before_the_upgrade_is_finalized(tmp_path):
     try:
-        old = released("0.6.0")
+        old = released(PREVIOUS)
     except NotThere as error:
         pytest.skip(str(error))
     turns = [
@@ -23,7 +23,7 @@ def test_two_releases_take_turns_before_the_upgrade_is_finalized(tmp_path):
         (TODAY, "crash"),
         (old, ""),
         (TODAY, "cents convert replay"),
-        (old, "cents revised"),
+        (old, "cents convert revised"),
         (TODAY, "cents convert revised"),
     ]
     counts = []

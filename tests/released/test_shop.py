@@ -187,8 +187,7 @@ def test_everything_continues(file, folder, date, is_finalized):
             finalize(folder)
         rebuilt = asyncio.run(go_on(folder, date))
     assert rebuilt == (0 if date == SOON else 4), "a state file is used unless it is too old"
-    theirs = versions.release_of(file.parent.name)
-    assert release_of(folder) == (versions.NEWEST if is_finalized else theirs)
+    assert release_of(folder) == (versions.NEWEST if is_finalized else versions.FLOOR)
 
 
 def backup(folder, verb: str, *options):

@@ -9,7 +9,7 @@ import pytest
 
 from aegis_cluster import StreamingEngine, versions
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of, load_nodes
-from chaos.rolling.programs import TODAY, CommandFailed, NotThere, released
+from chaos.rolling.programs import PREVIOUS, TODAY, CommandFailed, NotThere, released
 from tests.integration.golden import unpack
 from tests.released import every, gateways, program, stopped
 from tests.released.record import run
@@ -24,14 +24,14 @@ async def write_and_read(bootstrap: str) -> list:
         return [message.payload for message in await program.read_all(engine, "plain")]
 
 
-@pytest.mark.release
-@every("cluster.tar.gz", older=pytest.mark.release)
-def test_its_old_clients_continue_with_everything_and_it_is_finalized_in_one_step(file, tmp_path):
+@every("cluster.tar.gz", "never-finalized-cluster.tar.gz")
+def test_it_continues_with_everything_and_is_finalized_in_one_step(file, tmp_path):
     try:
-        old = released(file.parent.name)
+        old = released(PREVIOUS)
     except NotThere as reason:
         pytest.skip(str(reason))
-    folder, theirs = tmp_path / "cluster", versions.name_of(versions.release_of(old.version))
+    client = old if file.parent.name == PREVIOUS else TODAY
+    folder, theirs = tmp_path / "cluster", versions.name_of(versions.FLOOR)
     stopped.restore(file, folder)
     nodes = load_nodes(folder)
 
@@ -42,7 +42,7 @@ def test_its_old_clients_continue_with_everything_and_it_is_finalized_in_one_ste
         TODAY.aegis(folder, "cluster", "up")
         if nodes[0].config.kafka:
             asyncio.run(gateways.go_on(gateways.Doors(*stopped.listeners_of(folder), "PLAIN")))
-        run(old, "tests.released.program", folder, "go-on", bootstrap_of(nodes))
+        run(client, "tests.released.program", folder, "go-on", bootstrap_of(nodes))
         assert release() == {"finalized": theirs, "way_back": theirs}
         TODAY.aegis(folder, "cluster", "finalize")
         assert release() == {"finalized": versions.name_of(versions.NEWEST), "way_back": None}
@@ -68,7 +68,7 @@ def test_a_cluster_formed_from_a_secret_keeps_its_credentials(file, tmp_path, mo
 
     with SecretCluster(TODAY, folder).running() as cluster:
         status = json.loads(cluster.administer("cluster status --ready --wait 3m --json"))
-        assert status["release"]["way_back"] == file.parent.name.rpartition(".")[0]
+        assert status["release"]["way_back"] == versions.name_of(versions.FLOOR)
         assert consume("billing", "invoices") == [1, 2]
         with pytest.raises(CommandFailed, match="lacks the permission"):
             consume("billing", "salaries")

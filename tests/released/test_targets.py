@@ -1,4 +1,4 @@
-"""Today's writers and those of release 0.4 go on in each other's targets, as in a rollback."""
+"""Today's writers and those of the previous release go on in each other's targets."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from aegis_cluster.testing.postgres_server import postgres
-from chaos.rolling.programs import TODAY, NotThere, released
+from chaos.rolling.programs import PREVIOUS, TODAY, NotThere, released
 from tests.databases.servers import sql
 from tests.needs import needs_postgres
 
@@ -40,7 +40,7 @@ def target(request, tmp_path):
 )
 def test_two_releases_take_turns_in_one_target(target, tmp_path):
     try:
-        old = released("0.4.0")
+        old = released(PREVIOUS)
     except NotThere as error:
         pytest.skip(str(error))
     address, run = target

@@ -88,8 +88,7 @@ def test_views_continue(file, folder, date, is_finalized):
         if is_finalized:
             finalize(folder)
         asyncio.run(go_on(folder))
-    stored = versions.release_of(file.parent.name)
-    assert release_of(folder) == (versions.NEWEST if is_finalized else stored)
+    assert release_of(folder) == (versions.NEWEST if is_finalized else versions.FLOOR)
 
 
 @pytest.mark.release

@@ -14,7 +14,7 @@ import pytest
 from aegis_cluster.errors import CorruptLog, CorruptRecord, InvariantBroken, Misuse, StorageFailed
 from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, RecordOffset, Term
 from aegis_cluster.storage.files.disk import RealDisk
-from aegis_cluster.storage.files.manifest import ManifestEntry, list_manifest
+from aegis_cluster.storage.files.manifest import ManifestEntry
 from aegis_cluster.storage.files.snapshot import read_snapshot
 from aegis_cluster.storage.node_dir import prepare_node_dir
 from aegis_cluster.storage.types import HardState, LogPoint, Snapshot, StoreLimits
@@ -620,14 +620,6 @@ def test_a_removed_log_does_not_return_after_a_crash() -> None:
     store, found = open_store(disk)
     assert found == {}
     assert [path for path in disk.files() if "g0" in path or "manifest" in path] == []
-
-
-def test_a_removed_log_has_the_mark_by_which_the_release_before_knows_it() -> None:
-    disk, store, _ = a_store()
-    store.remove_log(LOG_ID)
-    disk.crash(random.Random(5))
-    (entry,), _ = list_manifest(disk, NODE)
-    assert entry.removing
 
 
 def test_the_next_checkpoint_deletes_the_files_of_a_removed_log() -> None:

@@ -10,7 +10,7 @@ from datetime import timedelta
 
 import pytest
 
-from aegis_cluster import Message, versions
+from aegis_cluster import Message
 from aegis_cluster.client.message import from_ms
 from aegis_cluster.stream import Count, StreamProcessor, Totals
 from aegis_cluster.stream.runtime.stored_order import HeldRuns
@@ -260,35 +260,6 @@ def test_a_left_join_of_tables_sees_the_earlier_row_at_once(place, tmp_path):
         app.table("left").join(app.table("right"), lambda *pair: list(pair), how="left").sink("out")
         async with await app.start():
             assert (await read(engine, "out", 1))[0].payload == ["left", "right"]
-
-    place.run_with_engine(work)
-
-
-@pytest.mark.slow
-def test_nothing_is_held_until_the_cluster_is_finalized(place, tmp_path, monkeypatch, caplog):
-    """Before that, a worker writes what release 0.2 writes, and afterwards its state goes on."""
-    later = versions.HELD_RECORDS._replace(since=versions.NEWEST + 1)
-
-    async def work(engine):
-        joined = await joining(engine, tmp_path)
-        await engine.publish("rows", "old", key="a")
-        with monkeypatch.context() as patch:
-            patch.setattr(versions, "HELD_RECORDS", later)
-            running = await joined.sink("out").start()
-            await until(lambda: running.stats.processed >= 3 and running.stats.commits >= 2)
-            assert not any(task.join_buffer for task in running._tasks.values())
-            sent = await engine.history("app.keys-1.repartition", 10)
-            assert "rows/0" not in [message.key for message in sent]
-            assert "run `aegis cluster finalize`" in caplog.text
-        async with running:
-            await until(lambda: any(task.join_buffer for task in running._tasks.values()))
-            await running.pause()
-            for topic, value in [("orders", 1), ("rows", "new"), ("orders", 2)]:
-                await engine.publish(topic, value, key="a")
-                await asyncio.sleep(0.005)
-            running.resume()
-            found = [message.payload for message in await read(engine, "out", 2)]
-        assert found == [[1, "old"], [2, "new"]]
 
     place.run_with_engine(work)
 

@@ -49,7 +49,7 @@ def a_position_is_committed_before_its_rows(patch: pytest.MonkeyPatch) -> None:
         await asyncio.sleep(0.2)
         return right(self._writer, events, end, end)
 
-    patch.setattr(ProjectionRunner, "_apply_as_allowed", apply)
+    patch.setattr(ProjectionRunner, "_apply_or_skip", apply)
 
 
 def a_projection_does_not_see_that_another_one_has_moved_it(patch: pytest.MonkeyPatch) -> None:

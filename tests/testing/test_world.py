@@ -550,7 +550,7 @@ def test_garbage_collection_does_not_change_a_run() -> None:
 # Releases
 
 
-@pytest.mark.parametrize("options", [{}, {"finalized": versions.FIRST}])
+@pytest.mark.parametrize("options", [{}, {"finalized": versions.FLOOR}])
 def test_a_cluster_is_finalized_unless_an_older_release_is_asked_for(options) -> None:
     with simulated(1, **options) as world:
         world.run(asyncio.sleep(5))

@@ -1,4 +1,4 @@
-"""A release can open what this one has added to its data, until the cluster is finalized."""
+"""The previous release opens what this one has written, until the cluster is finalized."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from aegis_cluster.node.directory.identity import read_identity
 from aegis_cluster.storage.files.disk import RealDisk
 from chaos.rolling.programs import TODAY
 from tests.released import program, record
-from tests.tiers import does_not_apply
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -38,8 +37,6 @@ def test_a_release_can_continue_with_data_of_this_one(old, tmp_path) -> None:
 
 @pytest.mark.versions
 def test_a_release_can_continue_with_what_came_through_the_doors_of_this_one(old, tmp_path) -> None:
-    if old.version == versions.FIRST_PROGRAM:
-        does_not_apply("this release has no doors")
     assert run(old, tmp_path, "begin") == ""
     record.run(TODAY, "tests.released.gateways", "store", tmp_path)
     record.run(old, "tests.released.gateways", "go-on", tmp_path)

@@ -1,4 +1,4 @@
-"""Each release and this one build the same state from a log, so that replicas always agree.
+"""The previous release and this one build the same state from a log, so that replicas agree.
 
 This release writes the logs, with every kind of request that clients of the other can send. The
 effect of a command must not change without a new version, and these tests detect such a change.
@@ -13,7 +13,6 @@ from functools import partial
 import pytest
 
 from aegis_cluster import versions
-from aegis_cluster.broker.events.committed import STAMP_ROW
 from aegis_cluster.cluster.metadata import CODEC, Finalize
 from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.ids import TopicPartition
@@ -27,12 +26,7 @@ from tests.released import program
 
 pytestmark = pytest.mark.simulation
 READ_BYTES = 1 << 26
-FIRST_STATE_MACHINES = {
-    "__cluster": ("broker.metadata_stm", "MetadataFold"),
-    "__groups": ("broker.groups.group_stm", "GroupFold"),
-    "__subscriptions": ("broker.subscriptions.subscription_stm", "SubscriptionFold"),
-    "__transactions": ("broker.transactions.transaction_stm", "TransactionFold"),
-}
+INTERNAL_TOPICS = {"__cluster", "__groups", "__subscriptions", "__transactions"}
 
 
 def today(module):
@@ -63,28 +57,15 @@ def logs(old, tmp_path_factory):
     return found
 
 
-def by_the_first_release(program, topic):
-    """Return an empty partition state of release 0.1, and its function for feed positions."""
-    module, name = FIRST_STATE_MACHINES.get(topic, (None, None))
-    state_machine = module and getattr(program(module), name)()
-    state = program("broker.folds").PartitionState(state_machine)
-    return state, lambda header, payload: state.feed.apply(payload, header.index)
-
-
-def by_a_later_release(program, topic):
-    state = program("broker.shard").state_of(TopicPartition(topic, 0))
-    return state, lambda header, payload: state.apply_annotation(header, None, payload)
-
-
-def state_after(program, make, topic, frames):
+def state_after(program, topic, frames):
     """Apply the frames with the code of one release; return the state as in a snapshot."""
     frame, layout = program("wire.frame"), program("wire.layout")
-    state, move = make(program, topic)
+    state = program("broker.shard").state_of(TopicPartition(topic, 0))
     for position, header in frame.iter_frames(frames):
         data = frames[position : position + header.size]
         payload = frame.frame_payload(data, header)
         if header.kind is frame.FrameKind.POSITION:
-            move(header, payload)
+            state.apply_annotation(header, None, payload)
         elif header.kind is frame.FrameKind.DATA:
             batch = layout.batch_header(payload)
             state.apply(header, batch, payload, frame.frame_annotation(data, header))
@@ -93,25 +74,14 @@ def state_after(program, make, topic, frames):
 
 def test_both_releases_build_the_same_state_from_every_log(old, logs) -> None:
     topics = {topic for topic, _ in logs}
-    assert FIRST_STATE_MACHINES.keys() <= topics, "an internal topic has no log"
-    make = by_the_first_release if old.version == versions.FIRST_PROGRAM else by_a_later_release
+    assert topics >= INTERNAL_TOPICS, "an internal topic has no log"
     for topic, frames in logs:
-        theirs = state_after(partial(load, old.version), make, topic, frames)
-        ours = state_after(today, by_a_later_release, topic, frames)
-        knows_stamps = versions.release_of(old.version) >= versions.EVENT_STAMPS.since
-        known = [chunk for chunk in ours if knows_stamps or STAMP_ROW.encode() not in chunk]
-        assert theirs == known, topic
-        if known != ours:  # it has to load the slice that it does not write
-            loader = make(partial(load, old.version), topic)[0].loader()
-            for chunk in ours:
-                loader.add(chunk)
-            loader.finish()
+        theirs = state_after(partial(load, old.version), topic, frames)
+        assert theirs == state_after(today, topic, frames), topic
 
 
 def test_a_release_refuses_the_command_that_finalizes_at_this_one_with_a_reason(old) -> None:
     value = CODEC.encode(Finalize(versions.NEWEST))
     reason = rf"reads up to {versions.release_of(old.version)}\. Run a newer aegis-cluster"
-    theirs = load(old.version, "cluster.metadata")
-    decode = theirs.decode_command if versions.release_of(old.version) < 3 else theirs.CODEC.decode
     with pytest.raises(CorruptRecord, match=reason):
-        decode(value)
+        load(old.version, "cluster.metadata").CODEC.decode(value)

@@ -301,11 +301,9 @@ def hello_of(release: int, node: int = 0) -> Hello:
 NEWEST, PREVIOUS = versions.NEWEST, versions.PREVIOUS
 GREETED = {
     "our own": (HELLO, 0, NEWEST),
-    "a client of release 0.1": (hello_of(1), 0, 1),
-    "a node of release 0.1, to a client": (hello_of(1, node=3), 0, 1),
+    "the oldest client": (hello_of(versions.FLOOR), 0, versions.FLOOR),
     "of the next release": (hello_of(NEWEST + 1), 0, NEWEST),
     "a node of the release before": (hello_of(PREVIOUS, node=3), PREVIOUS, PREVIOUS),
-    "that node, in a cluster that was never finalized": (hello_of(PREVIOUS, node=3), 1, PREVIOUS),
     "a node, once finalized": (HELLO._replace(node=3), NEWEST, NEWEST),
 }
 
@@ -317,6 +315,13 @@ def test_both_sides_agree_on_the_newest_protocol_that_they_speak(who: str) -> No
 
 
 REFUSED = {
+    "an old client": (
+        hello_of(versions.FLOOR - 1),
+        0,
+        "The client runs aegis-cluster 0.6.0, and this cluster serves clients from release 0.7 on."
+        f" Install aegis-cluster 0.{NEWEST} in the client's environment.",
+    ),
+    "an old node, to a client": (hello_of(1, node=3), 0, "Stop all nodes and start them with"),
     "an old node of a finalized cluster": (
         hello_of(PREVIOUS, node=3),
         NEWEST,
@@ -325,7 +330,7 @@ REFUSED = {
     ),
     "a node that is no neighbour": (
         hello_of(1, node=3),
-        1,
+        PREVIOUS,
         f"Node 3 runs aegis-cluster 0.1.0, which does not run beside {versions.PROGRAM}. Stop all"
         f" nodes and start them with release 0.{NEWEST}. Or, to upgrade one node at a time, go"
         " through release 0.2:",

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self, Unpack, r
 from cronsim import CronSimError
 from msgspec.structs import replace
 
-from aegis_cluster import versions
 from aegis_cluster.background.block import Background
 from aegis_cluster.background.scheduling.planning import SchedulePlanner
 from aegis_cluster.background.scheduling.store import ScheduleStore
@@ -78,7 +77,7 @@ STANDBY: Final = Backoff(0.5, 0.5, jitter=0.7)
 """The head start of the process that has published the last tick, so that few attempts collide."""
 RETRY: Final = Backoff(0.2, 5.0)
 
-log = logging.getLogger("aegis_cluster.scheduling.schedule")
+log = logging.getLogger(__name__)
 
 
 @runtime_checkable
@@ -363,12 +362,6 @@ class Ticker(BackgroundActivity):
             started_ms=started_ms,
             now_ms=time_ms,
         )
-        if not versions.supports_feature(
-            versions.SCHEDULE_VERSIONS, self._session.cluster.metadata.release
-        ):
-            # `probed_ms` is when an older version asked whether the newer one still runs. The newer
-            # one has `PROBE_MS` to answer.
-            state = replace(state, version_ms=0, probed_ms=0)
         self._check_clock(local_ms, time_ms, state)
         earlier = None if stored.state is None else stored.state.message
         had_tasks = bool(earlier and earlier["is_task"])
@@ -407,9 +400,6 @@ class Ticker(BackgroundActivity):
         self, earlier: dict[str, Any] | None, state: ScheduleState, ticks: list[int]
     ) -> dict[str, Any] | None:
         """Two versions may run, so each stores its own only at its start and with its ticks."""
-        release = self._session.cluster.metadata.release
-        if not versions.supports_feature(versions.QUEUE_DEFINITIONS, release):
-            return None
         schedule = self._schedule
         # The other version may be enqueueing the next tick, which only a task's ID keeps single.
         ends_tasks = bool(earlier and earlier["is_task"]) and not schedule.has_tasks

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 NAMES: Final = "names"
 
-log = logging.getLogger("aegis_cluster.scheduling.store")
+log = logging.getLogger(__name__)
 
 
 class StoredSchedule(NamedTuple):

@@ -13,7 +13,6 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.backup.restore.workflows import SavedWorkflow, WorkflowRestore, read_workflows
 from aegis_cluster.broker.delayed.timetable import Timetable
 from aegis_cluster.broker.subscriptions.ranges import Ranges
@@ -164,7 +163,6 @@ class TaskRestore:
             return
         calls = SubscriptionCalls(self._session.cluster, topic.name, tasks.queue_name)
         deadline = self._session.deadline(None)
-        await calls.require_controls("Restored queues, which are paused,", deadline)
         queue = tasks.queue
         rules = PersistentConfig().rules if queue is None else QueueSettings(*queue.rules)
         rules.paused = True
@@ -215,11 +213,7 @@ class TaskRestore:
             ]
         for row in parked:
             row.reason = row.reason[: REASONS_CHARS // len(parked)]
-        release = self._session.cluster.metadata.release
-        is_exact = not (finished or parked) or (
-            versions.supports_feature(versions.QUEUE_DEFINITIONS, release)
-            and len(finished) + len(parked) <= ROWS_MAX
-        )
+        is_exact = len(finished) + len(parked) <= ROWS_MAX
         details = (tuple(finished), tuple(parked)) if is_exact else ((), ())
         reset = ResetSubscription(*calls.key, f"{self._token}/1", tuple(starts), False, *details)
         return reset, is_exact

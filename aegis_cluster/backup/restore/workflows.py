@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.broker.subscriptions.tasks.table import in_pages
-from aegis_cluster.client.tasks.histories import require_workflows
 from aegis_cluster.limits import MIB
 from aegis_cluster.wire.messages.tasks import history_key, in_chunks, is_position_key, key_at
 from aegis_cluster.wire.messages.workflows import ENTRY, Address, RestoreWorkflow
@@ -62,8 +61,7 @@ class WorkflowRestore:
         self._logs = {old.log_id: new.log_id for old, new in pairs}
 
     async def run(self, workflows: Sequence[SavedWorkflow]) -> int:
-        """Return the number of histories. Raises `UnsupportedVersion`."""
-        await require_workflows(self._calls.cluster, self._deadline(), "Restored workflows")
+        """Return the number of histories."""
         # Children have to be known by their names before their parents adopt them.
         await map_concurrently(lambda saved: self._send(saved.workflow, saved.outcome), workflows)
         living = [saved for saved in workflows if saved.history and not saved.workflow.has_ended]

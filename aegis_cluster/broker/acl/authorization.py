@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from aegis_cluster import versions
 from aegis_cluster.basics.names import is_pattern
 from aegis_cluster.basics.topic_roles import is_changelog
 from aegis_cluster.broker.acl.audit_text import changes_of
@@ -246,10 +245,6 @@ class Authorization:
     def _require_rules(self, is_for_repair: bool) -> None:
         """Raise `NotReady`, because the rules may have changed while this process was down."""
         env = self._env
-        if not versions.supports_feature(
-            versions.ACLS, max(env.context.finalized, env.metadata.release)
-        ):
-            return
         is_starting = env.now_ms - self._started_ms < STARTING_MS
         if not is_for_repair or (is_starting and self._metadata.reader is not None):
             raise NotReady(not_caught_up(env))

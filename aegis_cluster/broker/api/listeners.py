@@ -149,7 +149,6 @@ class ClientListeners(_Listeners):
                 f"This node belongs to cluster {cluster_id}, not to {hello.cluster_id}."
                 " Check the addresses that the client connects to.",
             )
-        client.release = hello.newest
         self._clients.greet(client)
 
     def _name(self, client: Client, named: Caller | None) -> None:

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.broker.api.table_sizes import table_sizes
-from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.majority import missing_majority, wanted_voters
 from aegis_cluster.broker.metadata.initial_members import unregistered_members
 from aegis_cluster.broker.replica.expiry import backlog_bytes
@@ -184,11 +183,6 @@ def _limits(partition: Partition) -> list[str]:
     reached = []
     if len(state.producers.open_transactions) >= OPEN_TRANSACTIONS_PER_PARTITION_MAX:
         reached.append("transactions")
-    if any(
-        isinstance(state_machine, EventStateMachine) and state_machine.is_full
-        for state_machine in state.auxiliary_machines.values()
-    ):
-        reached.append("streams")
     return reached
 
 

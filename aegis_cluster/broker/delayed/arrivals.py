@@ -77,7 +77,6 @@ class ReceivedBatchIndexes(StateMachine):
         return
 
     def slices(self) -> Iterator[list[Any]]:
-        """Yield nothing for a log without outbox batches, whose snapshots release 0.2 can read."""
         return iter([[source, *last] for source, last in sorted(self._last.items())])
 
     def loader(self) -> SliceLoader:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from aegis_cluster import versions
 from aegis_cluster.broker.delayed.commands import DelayAnnotation
 from aegis_cluster.broker.delayed.staged import NAMED_TASK
 from aegis_cluster.broker.records.produce import check_takes_messages
@@ -72,16 +71,14 @@ def admit(env: Environment, partition: Partition, batch: bytes) -> DelayAnnotati
     check_takes_messages(topic)
     for schedule in schedules:
         if schedule.staged_task:
-            _check_staged(env, topic, schedule)
+            _check_staged(topic, schedule)
         else:
             check_schedule(topic, schedule)
     # A topic's identity is the id of its first log, which no later topic reuses.
     return DelayAnnotation(target=topic.identity, topic=name)
 
 
-def _check_staged(env: Environment, topic: TopicInfo, schedule: Schedule) -> None:
-    if not versions.supports_feature(versions.STAGED_TASKS, env.metadata.release):
-        raise NotReady("This node has not heard yet that the cluster is finalized.")
+def _check_staged(topic: TopicInfo, schedule: Schedule) -> None:
     try:
         NAMED_TASK.decode(schedule.staged_task)
     except ValueError as error:

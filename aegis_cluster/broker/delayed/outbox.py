@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
 
-from aegis_cluster import versions
 from aegis_cluster.errors import AegisError, Refused
 from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.wire.messages.delayed import ForwardBatch
@@ -58,9 +57,7 @@ class OutboxSender:
 
     def _create(self) -> None:
         env = self._env
-        if env.now_ms >= self._create_ms and versions.supports_feature(
-            versions.DELAYED_MESSAGES, env.metadata.release
-        ):
+        if env.now_ms >= self._create_ms:
             self._create_ms = env.now_ms + CREATE_MS
             env.call_controller(
                 EnsureInternalTopic(DELAYED_TOPIC), lambda _: None, wait_ms=CREATE_MS

@@ -24,7 +24,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from aegis_cluster import versions
 from aegis_cluster.broker.command_log import Coordinator
 from aegis_cluster.broker.delayed import departures, planning
 from aegis_cluster.broker.delayed.clock import DelayStateMachine, ElapsedClock
@@ -353,9 +352,8 @@ class Scheduler(Coordinator[Any]):
             self._failing[log_id].again_ms = NEVER
         # The receiver of this request deduplicates by source, term and index.
         ship = ForwardBatch(log_id, self.partition.log_id, first.term, first.frame)
-        if versions.supports_feature(versions.GROWTH, self._env.metadata.release):
-            hashed_by = due_batch.partitions if due_batch.is_placed else 1
-            ship = replace(ship, target=None, hashed_by=hashed_by)
+        hashed_by = due_batch.partitions if due_batch.is_placed else 1
+        ship = replace(ship, target=None, hashed_by=hashed_by)
         self._batch_forwarder.send(ship, due_batch.batch, done)
 
     def _note_departures(

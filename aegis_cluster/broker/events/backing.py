@@ -64,8 +64,7 @@ class RowBudget:
 class TableStorage:
     """Connects the tables of one partition to its files and to the shard's budget.
 
-    may_write: whether runs may be written now: the cluster's upgrade to their format is finalized,
-        and the disk is not full.
+    may_write: whether runs may be written now, which they may not on a full disk.
     can_spare: whether the disk has this number of bytes for a merge.
     on_damage: gets the error of a damaged run.
     on_failure: gets the error of a failing disk, and returns the one to raise.

@@ -6,13 +6,11 @@ partition to their runs (SSTables), and to the shard's memory budget.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.broker.events.backing import RowBudget, TableStorage
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.errors import Corruption
@@ -33,14 +31,10 @@ _CHECKS_PER_TICK: Final = 64
 
 
 class TableMaintenance:
-    """The tables of one shard.
+    """The tables of one shard."""
 
-    release: returns the release whose formats this node has irreversibly upgraded to.
-    """
-
-    def __init__(self, env: Environment, release: Callable[[], int]) -> None:
+    def __init__(self, env: Environment) -> None:
         self._env = env
-        self._release = release
         self.budget = RowBudget(env.context.memory_share)
         env.registry.register(tick=self._tick)
 
@@ -62,8 +56,7 @@ class TableMaintenance:
                 state_machine.attach(backing)
 
     def _may_write(self) -> bool:
-        is_finalized = versions.supports_feature(versions.STREAM_RUNS, self._release())
-        return is_finalized and not self._env.store.space.is_full
+        return not self._env.store.space.is_full
 
     def removed(self, partition: Partition) -> None:
         self.budget.remove(partition.log_id)

@@ -37,12 +37,11 @@ from aegis_cluster.errors import (
     Refused,
     StreamDeleted,
     StreamHeld,
-    Throttled,
     WrongExpectedVersion,
     invariant,
 )
 from aegis_cluster.ids import LogIndex, ProducerId, RecordOffset
-from aegis_cluster.limits import EVENT_IDS_REMEMBERED, STREAMS_PER_PARTITION_MAX
+from aegis_cluster.limits import EVENT_IDS_REMEMBERED
 from aegis_cluster.wire.event_frames import (
     ANY,
     BEFORE,
@@ -103,17 +102,9 @@ class EventStateMachine:
 
     Leaders call `decide` and `appended`, and every replica calls `apply`. After `attach`, queries
     and decisions may read the disk, and raise `Corruption`.
-
-    streams_max: the limit for streams that cannot be written to the disk.
     """
 
-    def __init__(
-        self,
-        *,
-        streams_max: int = STREAMS_PER_PARTITION_MAX,
-        remembered: int = EVENT_IDS_REMEMBERED,
-    ) -> None:
-        self._streams_max = streams_max
+    def __init__(self, *, remembered: int = EVENT_IDS_REMEMBERED) -> None:
         self.remembered = remembered
         self.backing: TableStorage | None = None
         self._table = CommittedStreams(None, remembered)
@@ -142,11 +133,6 @@ class EventStateMachine:
     def is_empty(self) -> bool:
         """Whether no event was ever applied here."""
         return self._table.streams.is_empty
-
-    @property
-    def is_full(self) -> bool:
-        """Whether new streams are refused."""
-        return len(self._table.streams.changed) >= self._streams_max
 
     @property
     def rows_in_memory(self) -> int:
@@ -284,13 +270,6 @@ class EventStateMachine:
             )
         elif not _is_met(append.expected, state, settings):
             error = _wrong_version(append, state, settings)
-        elif state is None and append.ids and self.is_full and not self._hides_events(append):
-            error = Throttled(
-                f"This partition has {self._streams_max} streams in memory, as many as it may."
-                " Run `aegis cluster finalize`, after which streams are kept on disk without a"
-                " limit.",
-                at_most=self._streams_max,
-            )
         else:
             error = self._repeated_id(append, state)
         return (

@@ -1,7 +1,6 @@
 """Handles the status reports that consumers send for monitoring (`wire.messages.reports`).
 
-A subject identifies the reporting consumer. Until the cluster's upgrade is finalized, reports stay
-in the coordinator's memory.
+A subject identifies the reporting consumer.
 """
 
 from __future__ import annotations
@@ -11,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from aegis_cluster import versions
 from aegis_cluster.errors import Refused
 from aegis_cluster.limits import MIB, REPORT_BYTES_MAX
 from aegis_cluster.wire.messages import reports as messages
@@ -61,8 +59,7 @@ class ReportRequests:
     def _store(
         self, coordinator: GroupCoordinator, subject: messages.ConsumerIdentity
     ) -> LogIndex | None:
-        is_allowed = versions.supports_feature(versions.REPORTS, self._env.metadata.release)
-        if is_allowed and (kept := coordinator.reports.to_store(subject)):
+        if kept := coordinator.reports.to_store(subject):
             with suppress(Refused):  # as on a full disk; a later check stores it
                 index = coordinator.write([kept]).index
                 coordinator.reports.stored(kept)

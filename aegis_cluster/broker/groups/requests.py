@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final, cast
 
 from msgspec import DecodeError
 
-from aegis_cluster import versions
 from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.broker.command_log import Coordinators
@@ -96,13 +95,9 @@ class GroupRequests(Coordinators[GroupCoordinator]):
         return self._env.authorizer.permits(reader, Permission(Operation.READ, Kind.TOPIC, topic))
 
     def _expire(self) -> None:
-        if versions.supports_feature(versions.FORGOTTEN_TOPICS, self._env.metadata.release):
-            for coordinator in self:
-                coordinator.forgetting.tick(self._env.now_ms, self._is_gone)
-        retention_ms = self._env.context.group_retention_ms
-        if retention_ms and versions.supports_feature(
-            versions.UNUSED_GROUPS, self._env.metadata.release
-        ):
+        for coordinator in self:
+            coordinator.forgetting.tick(self._env.now_ms, self._is_gone)
+        if self._env.context.group_retention_ms:
             for coordinator in self:
                 coordinator.expiry.tick(self._env.now_ms, self._has_state)
 
@@ -136,8 +131,6 @@ class GroupRequests(Coordinators[GroupCoordinator]):
     def _configure(self, exchange: Exchange, request: hosted.ChangeConfigs) -> None:
         coordinator = self.of(request)
         group = request.group
-        if not versions.supports_feature(versions.SHARE_GROUPS, self._env.metadata.release):
-            raise NotReady("This node does not know yet that the cluster is finalized.")
         added = (name for name, value in request.changes.items() if value is not None)
         if (
             len({*coordinator.state_machine.table.configs.get(group, ()), *added})

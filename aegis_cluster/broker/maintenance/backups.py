@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from aegis_cluster import versions
 from aegis_cluster.broker.metadata.requests import reply_with_log_index
 from aegis_cluster.broker.replica.expiry import total_bytes
 from aegis_cluster.broker.replica.snapshots import encode_transfer_header
@@ -144,10 +143,7 @@ class Backups:
         command: Command = NoteFailedBackup()
         if not request.has_failed:
             command = SetLastBackup(max(1, self._replicas.clock.wall_ms() - request.age_ms))
-        self._controller.submit(
-            lambda table: command if command.version <= table.release else None,
-            reply_with_log_index(exchange),
-        )
+        self._controller.submit(lambda _: command, reply_with_log_index(exchange))
 
     # ---- pins and holds
 
@@ -217,19 +213,15 @@ class Backups:
         env = self._env
         table = self._env.metadata
         cut = ShardCut(env.context.me, table.index, table.release, [], {}, [])
-        # Until replicas agree on their compaction progress ("settling"), a leader removes
-        # tombstones whose older values its followers still have.
-        are_alike = versions.supports_feature(versions.AGREED_COMPACTION, table.release)
         for log_id, partition in env.partitions.items():
             if not partition.integrity.is_usable or partition.log.is_being_replaced:
                 continue
             # Followers report their terms too: a majority of them proves who the leader is.
             cut.terms[log_id] = partition.replica.term
-            if are_alike or partition.is_ready_leader:
-                pin.trusted[log_id] = (partition, self._installs(log_id), partition.applied)
+            pin.trusted[log_id] = (partition, self._installs(log_id), partition.applied)
             if partition.is_ready_leader:
                 try:
-                    cut.led.append(_cut_of(partition, is_settled=are_alike))
+                    cut.led.append(_cut_of(partition))
                     pin.states[log_id] = _CapturedState(*partition.capture())
                 except Corruption as error:
                     partition.integrity.record_corruption(error)
@@ -311,7 +303,7 @@ def _cut_begin(partition: Partition) -> LogPoint:
     return min(next(kept, partition.log.begin), partition.log.begin)
 
 
-def _cut_of(partition: Partition, *, is_settled: bool) -> LogCut:
+def _cut_of(partition: Partition) -> LogCut:
     """Describe a log up to its applied index: no client has seen more. Raises `Corruption`."""
     end = partition.log.point_at(partition.applied)
     aborted = (transaction.first for transaction in partition.state.producers.aborted)
@@ -326,7 +318,7 @@ def _cut_of(partition: Partition, *, is_settled: bool) -> LogCut:
         size=0 if partition.is_command_log else total_bytes(partition),
         # All replicas are compacted below `clean_to`; tombstones below `expired_to` may be gone.
         clean_to=partition.settled.clean_to,
-        expired_to=partition.settled.expired_to if is_settled else end.offset,
+        expired_to=partition.settled.expired_to,
         # From here on, records may belong to open or aborted transactions.
         doubtful_from=min([partition.last_stable_offset, *aborted]),
     )

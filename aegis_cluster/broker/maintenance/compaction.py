@@ -21,12 +21,10 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.maintenance.compaction_state import (
     CompactionState,
     LastPass,
-    all_hold,
     compacted_to,
     frees_more,
     frees_tombstones,
@@ -34,7 +32,6 @@ from aegis_cluster.broker.maintenance.compaction_state import (
     is_dirty,
     may_rest,
     old_enough_to,
-    settled_alone,
 )
 from aegis_cluster.broker.maintenance.scavenging import (
     RARELY_MS,
@@ -201,8 +198,7 @@ class Compaction:
         """Whether a process that had kept running would have made a pass by now."""
         partition = self._env.partitions.get(log_id)
         settings = None if partition is None else self._settings(partition)
-        # Without what is settled, every stop would repeat the same pass.
-        if partition is None or settings is None or not self._shrinks or self._env.is_pinned:
+        if partition is None or settings is None or self._env.is_pinned:
             return False
         state = self._state(partition)
         if self._env.now_ms < state.not_before_ms or self._usable_space(partition) <= 0:
@@ -330,17 +326,11 @@ class Compaction:
         is_wanted = topic.settings.compacts or hides_events(partition.state.of(EventStateMachine))
         return topic.settings if is_wanted else None
 
-    @property
-    def _shrinks(self) -> bool:
-        return versions.supports_feature(versions.GAPS, self._env.metadata.release)
-
     def _state(self, partition: Partition) -> CompactionState:
         install_count = self._env.store.logs.get(partition.log_id).install_count
         state = self._states.get(partition.log_id)
         if state is None or state.install_count != install_count:
-            state = CompactionState(
-                install_count, compacted_to(partition), self._env.now_ms, self._shrinks
-            )
+            state = CompactionState(install_count, compacted_to(partition), self._env.now_ms)
             if state.clean_to:  # an earlier process has compacted it
                 state.hidden_events = partition.state.of(EventStateMachine).hidden_events
             self._states[partition.log_id] = state
@@ -358,21 +348,20 @@ class Compaction:
         # A record of an open transaction may still be aborted, so it must replace nothing.
         below = min(partition.last_stable_offset, old_enough_to(partition, state, settings))
         specs = segments_of(partition.log, partition.applied, below)
-        settled = partition.settled if self._shrinks else settled_alone(partition, state, settings)
+        settled = partition.settled
         if not (specs and self._is_due(partition, state, settings, specs, settled)):
             if may_rest(partition, state, settings):
                 self._resting[partition.log_id] = partition.applied
                 self._watched.remove(partition.log_id)
             return False
-        if self._shrinks:
-            # A restart cannot apply removed frames, so a snapshot comes first. Its index is fixed
-            # once, because under steady writes no snapshot ever reaches the applied index.
-            index, settled = state.awaited = state.awaited or (partition.applied, settled)
-            specs = segments_of(partition.log, partition.snapshot.index, below)
-            if partition.snapshot.index < index:
-                partition.want_snapshot()
-                return False
-            state.awaited = None
+        # A restart cannot apply removed frames, so a snapshot comes first. Its index is fixed once,
+        # because under steady writes no snapshot ever reaches the applied index.
+        index, settled = state.awaited = state.awaited or (partition.applied, settled)
+        specs = segments_of(partition.log, partition.snapshot.index, below)
+        if partition.snapshot.index < index:
+            partition.want_snapshot()
+            return False
+        state.awaited = None
         if specs:
             self._start(partition, state, self._job(partition, settings, specs, settled), settled)
         return bool(specs)
@@ -424,9 +413,7 @@ class Compaction:
             hidden=partition.state.of(EventStateMachine).hidden(partition.time.ago)
             if scavenges
             else None,
-            shrink_settings=self._shrinking(partition, settings, settled)
-            if self._shrinks
-            else None,
+            shrink_settings=self._shrinking(partition, settings, settled),
         )
 
     def _shrinking(
@@ -452,7 +439,7 @@ class Compaction:
         total = sum(spec.end for spec in specs)
         dirty = sum(spec.end for spec in specs if is_dirty(state, spec))
         is_wanted = state.wanted_to > (0 if last is None else last.clean_to)
-        if state.shrinks != self._shrinks or (is_wanted and (dirty > 0 or last is None)):
+        if is_wanted and (dirty > 0 or last is None):
             return True
         if last is not None and frees_more(last, settled, total):
             return True
@@ -502,7 +489,7 @@ class Compaction:
             state.quiet = (log_.end_offset, now_ms)
         quiet_ms = now_ms - max(state.quiet[1], 0 if state.last is None else state.last.at_ms)
         is_most = growing.end >= max(QUIET_BYTES, sum(segment.end for segment in closed))
-        return state.shrinks and is_most and quiet_ms >= QUIET_MS
+        return is_most and quiet_ms >= QUIET_MS
 
     def _usable_space(self, partition: Partition) -> int:
         """Return the number of bytes that a pass may write without filling the disk.
@@ -540,7 +527,9 @@ class Compaction:
             self._idle(None)
             return
         olds = [under_way.segments[base] for base in rewritten.replaces]
-        if not self._still_stands(under_way) or not store.compactions.put(job, olds, rewritten):
+        if not self._env.has(under_way.partition) or not store.compactions.put(
+            job, olds, rewritten
+        ):
             # The log has changed. The next pass starts with its current segments.
             self._discard(job)
             return
@@ -549,14 +538,6 @@ class Compaction:
         self._env.transport.run_in_thread(
             lambda: store.compactions.sync(job), lambda _: self._put(under_way, result, left)
         )
-
-    def _still_stands(self, under_way: _Pass) -> bool:
-        partition = under_way.partition
-        job = under_way.job
-        if not self._env.has(partition):
-            return False
-        is_alone = job.shrink_settings is None and job.tombstones_to > 0
-        return not is_alone or all_hold(partition, job.segments[-1].after.index)
 
     def _discard(self, job: CompactionJob) -> None:
         compactions = self._env.store.compactions
@@ -572,7 +553,6 @@ class Compaction:
         now_ms = self._env.now_ms
         end = job.segments[-1].after
         state.clean_to = result.clean_to
-        state.shrinks = job.shrink_settings is not None
         if job.hidden is not None:
             self._on_removed(job.log_id, result.removed_events)
             if job.hidden.before_ms and result.rewritten and self._env.has(under_way.partition):

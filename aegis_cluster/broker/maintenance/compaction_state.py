@@ -2,8 +2,7 @@
 
 `compaction` schedules and runs the passes by this state.
 
-A cluster writes it only once its upgrade is
-finalized. What a `CleanPoint` covers is called settled.
+What a `CleanPoint` covers is called settled.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.broker.replica.ages import all_older
-from aegis_cluster.broker.replica.settled import NO_CLEAN_POINT, CleanPoint
 from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import LogIndex, RecordOffset
 from aegis_cluster.wire.kafka_configs import (
@@ -24,6 +22,7 @@ from aegis_cluster.wire.kafka_configs import (
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.broker.replica.settled import CleanPoint
     from aegis_cluster.storage.compaction.job import SegmentSpec
     from aegis_cluster.wire.descriptions import TopicSettings
 
@@ -55,8 +54,6 @@ class CompactionState:
     clean_to: RecordOffset
     since_ms: int
     """When this process first checked the partition, on the shard's clock."""
-    shrinks: bool
-    """Whether frames could be removed at that time, or at the last pass."""
     last: LastPass | None = None
     hidden_events: int = 0
     """The number of logically deleted events in an event store at the last pass."""
@@ -64,8 +61,6 @@ class CompactionState:
     """The offset up to which the leader has compacted."""
     awaited: tuple[LogIndex, CleanPoint] | None = None
     """The index of the snapshot that a due pass waits for, and what is settled in it."""
-    own: CleanPoint = NO_CLEAN_POINT
-    """The times of tombstones by this process alone, while the log cannot have them."""
     quiet: tuple[int, int] = (0, 0)
     """The log's end, and since when it is there."""
     not_before_ms: int = 0
@@ -79,30 +74,6 @@ def has_old_terms(partition: Partition) -> bool:
     terms = partition.replica.log
     closed = partition.log.segments[-1].header.before
     return closed.index >= terms.first_index and terms.term_at(terms.first_index) < closed.term
-
-
-def settled_alone(
-    partition: Partition, state: CompactionState, settings: TopicSettings
-) -> CleanPoint:
-    """Return the tombstones that may go in a cluster that is not finalized.
-
-    Only a leader removes them then, and only while every member has them. Otherwise, a member
-    without the tombstone could bring an older value back. A restart begins their time anew.
-    """
-    last = state.last
-    if last is None:
-        return NO_CLEAN_POINT
-    state.own = state.own._replace(clean_to=last.clean_to).with_tombstone_times(
-        last.last_tombstone, partition.time, settings.tombstone_retention_ms
-    )
-    closed = partition.log.segments[-1].header.before.index
-    return state.own if all_hold(partition, closed) else NO_CLEAN_POINT
-
-
-def all_hold(partition: Partition, index: LogIndex) -> bool:
-    """Whether this replica leads, and knows that every member has the frames up to `index`."""
-    others = partition.replica.progress.values()
-    return partition.is_ready_leader and all(progress.matched >= index for progress in others)
 
 
 def frees_more(last: LastPass, settled: CleanPoint, total: int) -> bool:
@@ -170,6 +141,6 @@ def may_rest(partition: Partition, state: CompactionState, settings: TopicSettin
 
 
 def is_dirty(state: CompactionState, spec: SegmentSpec) -> bool:
-    """Whether a segment has records or, if they could go, frames that no pass has seen."""
-    is_new = state.shrinks and state.last is not None and spec.after.index > state.last.last_index
+    """Whether a segment has records or frames that no pass has seen."""
+    is_new = state.last is not None and spec.after.index > state.last.last_index
     return is_new or spec.after.offset > state.clean_to

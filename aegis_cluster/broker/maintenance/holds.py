@@ -15,7 +15,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.broker.transactions.leaders import LeaderCache
 from aegis_cluster.errors import AegisError, NotLeader, NotReady, PeerViolation
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC
@@ -79,18 +78,13 @@ class HoldChecker:
         """Whether a deletion by size waits for the answer too. It must not cost the node's disk."""
         env = self._env
         since_ms = self._failing_since_ms
-        return (
-            versions.supports_feature(versions.WORKFLOWS, env.metadata.release)
-            and not env.store.space.is_full
-            and (since_ms is None or env.now_ms < since_ms + SIZE_WAIT_MS)
-        )
+        is_in_time = since_ms is None or env.now_ms < since_ms + SIZE_WAIT_MS
+        return is_in_time and not env.store.space.is_full
 
     @property
     def is_needed(self) -> bool:
         """Whether the cluster may have a queue that holds records."""
-        table = self._env.metadata
-        has_queues = SUBSCRIPTIONS_TOPIC in table.topics
-        return has_queues and versions.supports_feature(versions.QUEUE_CONTROLS, table.release)
+        return SUBSCRIPTIONS_TOPIC in self._env.metadata.topics
 
     def add(self, partition: Partition) -> None:
         """Have the next `ask` include a log."""

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Final
 
 import msgpack
 
-from aegis_cluster import versions
 from aegis_cluster.broker.replica.check_rotation import StaggeredCheck
 from aegis_cluster.broker.replica.settled import UNUSED_BEFORE
 from aegis_cluster.errors import Refused
@@ -40,8 +39,6 @@ class ProducerExpiry:
         env.registry.register(jobs=[(EVERY_MS, self._check)])
 
     def _check(self) -> None:
-        if not versions.supports_feature(versions.PRODUCER_EXPIRY, self._env.metadata.release):
-            return
         for partition in self._rotation.due():
             if self._is_due(partition):
                 payload = msgpack.packb({UNUSED_BEFORE: partition.time.ago(EXPIRY_MS)})

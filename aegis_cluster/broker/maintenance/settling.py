@@ -15,7 +15,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.broker.maintenance.compaction import AGAIN_MS
 from aegis_cluster.broker.maintenance.compaction_state import has_old_terms
 from aegis_cluster.errors import AegisError, NotLeader
@@ -71,9 +70,6 @@ class CompactionAgreement:
         return self._compaction.had_overdue and bool(self._busy)
 
     def tick(self) -> None:
-        env = self._env
-        if not versions.supports_feature(versions.AGREED_COMPACTION, env.metadata.release):
-            return
         led = {
             partition.log_id: (partition, local_pass)
             for partition, local_pass in self._compaction.passed()

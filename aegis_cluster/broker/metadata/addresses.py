@@ -17,9 +17,8 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from aegis_cluster import versions
 from aegis_cluster.broker.network.transport import PeerKey
-from aegis_cluster.cluster.internal_logs import replica_nodes, voters_follow_cluster_size
+from aegis_cluster.cluster.internal_logs import replica_nodes
 from aegis_cluster.config import NodeAddress, peers_endpoint
 from aegis_cluster.errors import AegisError, PeerViolation
 from aegis_cluster.ids import METADATA_LOG, METADATA_VOTERS, NodeId, ShardId
@@ -126,7 +125,7 @@ class AddressKeeper:
         first = [
             initial_member.node for initial_member in env.context.initial_members[:METADATA_VOTERS]
         ]
-        voters = tuple(replica_nodes(table, first)) if voters_follow_cluster_size(table) else ()
+        voters = tuple(replica_nodes(table, first)) if table.nodes else ()
         removed = tuple(sorted(table.removed))
         if (removed, voters) != (self._book.removed, self._book.voters):
             self._book = replace(self._book, removed=removed, voters=voters)
@@ -140,9 +139,8 @@ class AddressKeeper:
 
     def _ask(self, key: PeerKey) -> None:
         env = self._env
-        hello = env.links.greeting(key)
         self._unnotified.discard(key.node)
-        if hello is None or hello.newest < versions.ADDRESSES.since:
+        if env.links.greeting(key) is None:
             return
 
         def answered(reply: Reply | AegisError) -> None:

@@ -21,7 +21,7 @@ from aegis_cluster.errors import (
     StorageFailed,
     Throttled,
 )
-from aegis_cluster.ids import DELAYED_TOPIC, is_internal_topic
+from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.limits import REQUESTS_WAITING_MAX, TOPIC_PARTITIONS_MAX
 from aegis_cluster.security.acl.model import BACK_UP, Kind, Operation, Permission
 from aegis_cluster.wire.descriptions import (
@@ -35,7 +35,6 @@ from aegis_cluster.wire.messages import peers
 from aegis_cluster.wire.messages import records as messages
 from aegis_cluster.wire.messages.base import Results
 from aegis_cluster.wire.protocol import Api
-from aegis_cluster.wire.topic_rules import PLAIN
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -144,9 +143,6 @@ class MetadataRequests:
         is_limited = not caller.is_trusted
         listed, wanted = to_list(table, request, table.acls.version if is_limited else 0)
         hidden = []
-        # An older client would take the topic of delayed messages for a user's topic.
-        if exchange.client.release < versions.DELAYED_MESSAGES.since:
-            wanted = [name for name in wanted if name != DELAYED_TOPIC]
         if is_limited:
             wanted = [name for name in wanted if authorizer.sees_topic(caller, name)]
             hidden = [name for name in request.topics or () if not self._describes(caller, name)]
@@ -202,12 +198,6 @@ class MetadataRequests:
         initial_size = len(self._env.context.initial_members)
         down = self._env.unreachable_or_full_nodes()
         self._require_files(name, partitions or 1, replicas)
-        self._allow_folders(name, 0, partitions or 1)
-        if settings.is_importing:
-            self._allow(versions.IMPORTS)
-        self._allow_tiering(settings)
-        if request.boundaries:
-            self._allow(versions.GROWTH)
 
         def decide(table: MetadataTable) -> CreateTopic | None:
             existing = table.topics.get(name)
@@ -234,15 +224,12 @@ class MetadataRequests:
         partitions = request.partitions
         changes = request.settings
         replicas = request.replicas if isinstance(request.replicas, int) else None
-        self._allow_tiering(settings_with(TopicSettings(), changes))  # this also checks them
+        settings_with(TopicSettings(), changes)  # refuses malformed changes
         down = self._env.unreachable_or_full_nodes()
         known = self._env.metadata.topics.get(name)
         if partitions is not None and known is not None:
             more = partitions - len(known.partitions)
             self._require_files(name, more, known.replication_factor)
-            self._allow_folders(name, len(known.partitions), more)
-            if more > 0 and known.settings.kind == PLAIN:
-                self._allow(versions.GROWTH)
         has_to_grow = False
 
         def decide(table: MetadataTable) -> AlterTopic | None:
@@ -257,9 +244,8 @@ class MetadataRequests:
                 must_keep=request.must_keep is True,
                 has_remote_storage=bool(self._env.context.remote_storage),
             )
-            keeps_order = versions.supports_feature(versions.GROWTH, table.release)
             # A processor chooses the partitions of its changelogs, and moves their keys itself.
-            keeps_order &= not is_changelog(table.topics.get(name))
+            keeps_order = not is_changelog(table.topics.get(name))
             # An import does not know at which offsets its source has grown.
             keeps_order &= command is not None and not command.settings.is_importing
             has_to_grow = keeps_order and command is not None and bool(command.added)
@@ -342,23 +328,6 @@ class MetadataRequests:
                 topic=topic,
             )
 
-    def _allow_folders(self, topic: str, first: int, count: int) -> None:
-        """Finalize a single-node cluster if release 0.1 can't name the folders of these partitions.
-
-        Raises `NotReady` until that is done.
-        """
-        if controller.has_cut_folders(self._env.metadata, topic, first, count):
-            self._allow(versions.LONG_TOPICS)
-
-    def _allow_tiering(self, settings: TopicSettings) -> None:
-        if settings.is_tiered and self._env.context.remote_storage:
-            self._allow(versions.TIERED_STORAGE)
-
-    def _allow(self, wanted: versions.FormatFeature) -> None:
-        """Finalize a single-node cluster that lacks a feature. Raises `NotReady` until then."""
-        if self._finalizing.begins_for(str(wanted), wanted.since):
-            raise NotReady(_FINALIZES)
-
     # ---- the cluster's release
 
     def _finalize(self, exchange: Exchange, request: messages.Finalize) -> None:
@@ -374,12 +343,10 @@ class MetadataRequests:
                     )
                 )
 
-        hello = exchange.client.hello
-        needed = versions.needed_for(request.wanted, hello.newest if hello else versions.NEWEST)
         if not request.wanted:
             without = request.without if isinstance(request.without, list) else ()
             self._finalizing.finalize(answer, without=without)
-        elif self._finalizing.begins_for(request.wanted, needed):
+        elif self._finalizing.begins_for(request.wanted, versions.needed_for(request.wanted)):
             exchange.reply(messages.Finalized(index=0, why=_FINALIZES))
         else:
             self._controller.submit(lambda _: None, answer)

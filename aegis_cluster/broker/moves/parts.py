@@ -1,7 +1,6 @@
 """Creates the components of a shard that move replicas between nodes.
 
-`MoveThrottle` throttles the copying, `LeaderReporter` reports partitions to the controller, and
-`UpgradeFinalizer` knows which release's features the cluster may use.
+`MoveThrottle` throttles the copying, and `LeaderReporter` reports partitions to the controller.
 """
 
 from __future__ import annotations
@@ -18,14 +17,12 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.maintenance.leadership import Leadership
     from aegis_cluster.broker.metadata.controller import Controller
-    from aegis_cluster.broker.metadata.finalizing import UpgradeFinalizer
     from aegis_cluster.broker.replica.move_throttle import MoveThrottle
 
 
 def register(
     env: Environment,
     controller: Controller,
-    finalizing: UpgradeFinalizer,
     leadership: Leadership,
     pace: MoveThrottle,
 ) -> None:
@@ -37,4 +34,4 @@ def register(
     env.registry.register(tick=keep_pace)
     LeaderReporter(env, leadership)
     collector = ReportCollector(env)
-    MoveRequests(env, controller, finalizing, collector, Mover(env, controller, collector))
+    MoveRequests(env, controller, collector, Mover(env, controller, collector))

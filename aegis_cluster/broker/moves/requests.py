@@ -34,7 +34,6 @@ from aegis_cluster.wire.protocol import NUMBER_MAX
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.metadata.controller import Controller, Decide
-    from aegis_cluster.broker.metadata.finalizing import UpgradeFinalizer
     from aegis_cluster.broker.moves.mover import Mover
     from aegis_cluster.broker.moves.shard_reports import ReportCollector
     from aegis_cluster.broker.network.exchange import Exchange
@@ -53,13 +52,11 @@ class MoveRequests:
         self,
         env: Environment,
         controller: Controller,
-        finalizing: UpgradeFinalizer,
         collector: ReportCollector,
         mover: Mover,
     ) -> None:
         self._env = env
         self._controller = controller
-        self._finalizing = finalizing
         self._collector = collector
         self._mover = mover
         env.registry.register(
@@ -73,22 +70,18 @@ class MoveRequests:
         )
 
     def _table(self) -> MetadataTable:
-        """Return the metadata. Raises `NotLeader` unless this is the controller, `NotReady`."""
+        """Return the metadata. Raises `NotLeader` unless this is the controller."""
         env = self._env
         if not self._mover.is_controller:
             key = env.controller
             leader = None if key is None or key == env.own_peer_key else key.node
             raise NotLeader("This shard is not the controller.", leader=leader)
-        if env.metadata.release < self._finalizing.release:  # in a new cluster's first second
-            raise NotReady("The controller is still recording the cluster's release.")
         return env.metadata
 
     # ---- intents
 
     def _change_node(self, exchange: Exchange, request: ChangeNode) -> None:
         table = self._table()
-        up = {key.node for key in self._env.links.connected_peers()}
-        moves.require_finalized(table, table.nodes.keys() - up - {self._env.own_peer_key.node})
         initial_member = moves.named(unregistered_members(self._env), request.name)
         is_taken = moves.named(table.nodes.values(), request.name) is not None
         if initial_member is not None and not is_taken and request.act == "decommission":
@@ -122,7 +115,6 @@ class MoveRequests:
 
     def _rebalance(self, exchange: Exchange, request: Rebalance) -> None:
         table = self._table()
-        moves.require_finalized(table)
         decide = partial(moves.set_rebalancing, is_on=not request.cancel)
         if request.cancel:
             decides: list[Decide] = [] if request.dry_run else [decide, moves.take_back]

@@ -109,8 +109,6 @@ class Client:
     """The shard that a peer is."""
     was_heard: bool = False
     """Whether a peer has shown a sign of life since its hello."""
-    release: int = 0
-    """The release of the client library."""
     proof: str = ""
     """The authenticated identity of the connection's key; empty without keys."""
     named: Caller | None = None

@@ -6,8 +6,7 @@ no memory, and may end empty. A transaction must end within its timeout and hold
 writes do not wait, and the answer to its end waits until they are paid for.
 
 The rule it protects: a quota causes no error. A client is notified while its answers wait, and
-stops its deadlines. One of an earlier release cannot, and is answered in time even beyond its
-quota.
+stops its deadlines.
 
 A `Budget` identifies one quota. The `RateLimiter` pays for bytes by booking them at the controller,
 and a `ThrottledTransfer` is a callback that waits in its queue.
@@ -19,7 +18,7 @@ import math
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import limits, versions
+from aegis_cluster import limits
 from aegis_cluster.broker.quotas.bookings import QuotaReservations
 from aegis_cluster.errors import Throttled
 from aegis_cluster.network.pacing import RateLimiter, ThrottledTransfer
@@ -73,19 +72,14 @@ class QuotaThrottle:
         if api not in WRITES and api not in READS:
             return
         budget = self.budget(exchange.client, Direction.WRITE if api in WRITES else Direction.READ)
-        if budget is None or (api is Api.TRANSACTION_END and not accepts_delays(exchange.client)):
+        if budget is None:
             return
         held = self._held.get(exchange.client)
         if held is not None and held.size >= HELD_BYTES_MAX:
             raise Throttled("A quota holds back many answers to this client. Wait for them.")
-        until_ms = math.inf
-        if not accepts_delays(exchange.client):
-            until_ms = self._env.now_ms + exchange.wait_ms // 2
-        exchange.send_later = partial(self._answer, budget, until_ms)
+        exchange.send_later = partial(self._answer, budget)
 
-    def _answer(
-        self, budget: Budget, until_ms: float, exchange: Exchange, message: list[WireBuffer]
-    ) -> None:
+    def _answer(self, budget: Budget, exchange: Exchange, message: list[WireBuffer]) -> None:
         env = self._env
         client = exchange.client
         is_read = budget.direction is Direction.READ
@@ -95,7 +89,7 @@ class QuotaThrottle:
         if not is_free and not is_end:
             is_free = not size or self.pacer.take(budget, size, env.now_ms)
         is_free = is_free or _stores_nothing(exchange.request.api, message)
-        pays_at_end = accepts_delays(client) and any(map(_is_transactional, exchange.parts))
+        pays_at_end = any(map(_is_transactional, exchange.parts))
         if is_free or (pays_at_end and self.pacer.borrow(budget, size, DEBT_BYTES_MAX, env.now_ms)):
             env.transport.reply(client.listener, client.origin, message)
             return
@@ -120,14 +114,13 @@ class QuotaThrottle:
             turn = ThrottledTransfer(size, go, env.now_ms + TRANSACTIONAL_MS, math.inf)
             self.pacer.wait(budget, turn, env.now_ms)
         else:
-            self.pacer.wait(budget, ThrottledTransfer(size, go, until_ms), env.now_ms)
+            self.pacer.wait(budget, ThrottledTransfer(size, go), env.now_ms)
 
     def notify(self, client: Client, requests: list[int]) -> None:
         """Notify a client that the answers to these requests wait; none: its long polls do."""
-        if accepts_delays(client):
-            fields = ThrottleNotice(requests[: limits.REQUEST_PARTS_MAX])
-            notice = encode_reply(Api.QUOTA_LIST, fields, correlation=NOTICE)
-            self._env.transport.reply(client.listener, client.origin, notice)
+        fields = ThrottleNotice(requests[: limits.REQUEST_PARTS_MAX])
+        notice = encode_reply(Api.QUOTA_LIST, fields, correlation=NOTICE)
+        self._env.transport.reply(client.listener, client.origin, notice)
 
     def _tick(self) -> None:
         now_ms = self._env.now_ms
@@ -165,8 +158,3 @@ def _stores_nothing(api: int, message: list[WireBuffer]) -> bool:
 def _is_transactional(batch: WireBuffer) -> bool:
     has_header = len(batch) >= BATCH_HEADER_BYTES
     return has_header and bool(batch_header(batch).attributes & TRANSACTIONAL_BIT)
-
-
-def accepts_delays(client: Client) -> bool:
-    """Whether a client stops its deadlines at a notice."""
-    return client.release >= versions.QUOTAS.since

@@ -204,9 +204,7 @@ class ReplicaReconciler:
         self._register_at_ms = env.now_ms + REGISTER_EVERY_MS
         if env.context.me.node in env.metadata.removed:
             return
-        # Asks for no more than the controller may store, or it would ask for ever.
-        # `finalized` is the release that this node's data has irreversibly upgraded to.
-        change = register_node(env.metadata, env.context.node_info, env.context.finalized)
+        change = register_node(env.metadata, env.context.node_info)
         if change is not None:
             request = RegisterNode(node_to_fields(change.info))
             env.call_controller(request, self._registered, wait_ms=REGISTER_TIMEOUT_MS)

@@ -22,7 +22,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.broker.reconcile.members import has_left
 from aegis_cluster.broker.replica.snapshots import (
     ReceivedSnapshot,
@@ -145,9 +144,6 @@ class SnapshotServer:
     def begin(self, partition: Partition, exchange: Exchange) -> None:
         """Capture the current state, and send chunk 0."""
         package, slices = partition.capture()
-        if not versions.supports_feature(versions.AGREED_COMPACTION, self._env.metadata.release):
-            # Older releases cannot read the settings of the log's clock.
-            package = package._replace(marks=None)
         self._count += 1
         self._captures[self._count] = _Capture(
             partition.log_id,

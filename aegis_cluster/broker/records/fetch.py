@@ -24,7 +24,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.network.exchange import error_result
-from aegis_cluster.broker.quotas.delays import accepts_delays
 from aegis_cluster.broker.records.sessions import FetchSession, FetchSessions
 from aegis_cluster.broker.replica.producers import aborted_for_fetch
 from aegis_cluster.broker.tiering.cache import Loading
@@ -195,8 +194,7 @@ class Fetches:
         """Choose how a quota applies. The caller of a single read takes an empty answer for the
         end of the partition, so its answer is delayed instead, and kept small."""
         quota = self._delays.budget(call.client, Direction.READ)
-        is_old_poll = request.wait_ms > 0 and not accepts_delays(call.client)
-        if isinstance(request.session, InSession) or is_old_poll:
+        if isinstance(request.session, InSession):
             call.quota = quota
             call.exchange.send_later = None
         elif quota is not None:

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import UNSET
 
-from aegis_cluster import versions
 from aegis_cluster.basics.topic_roles import NAMED
 from aegis_cluster.broker.network.exchange import ResultCollector
 from aegis_cluster.broker.records.fencing import check_partition_count
@@ -209,7 +208,7 @@ class Produce:
         call.joins = request.joins
         call.take_later = self._take_later
         call.check_new = partial(self._check_hashing, request.batches)
-        unfenced = _unfenced_kind(exchange.client, request)
+        unfenced = _unfenced_kind(request)
         for slot, item in enumerate(request.batches):
             try:
                 partition = self._env.replica(item.log_id)
@@ -269,11 +268,9 @@ class Produce:
         return settings
 
 
-def _unfenced_kind(client: Client, request: messages.Produce) -> str:
+def _unfenced_kind(request: messages.Produce) -> str:
     """Name a client whose batches do not say by how many partitions they were hashed."""
-    if request.any_sequence is not UNSET:  # only gateways send it
-        return "kafka"
-    return "" if client.release >= versions.GROWTH.since else "earlier release"
+    return "" if request.any_sequence is UNSET else "kafka"  # only gateways send it
 
 
 def _is_oldest(partition: Partition, header: BatchHeader) -> bool:

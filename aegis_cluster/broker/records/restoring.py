@@ -8,7 +8,6 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from aegis_cluster import versions
 from aegis_cluster.basics.topic_roles import role_by_name
 from aegis_cluster.errors import InvalidBatch, InvalidTopic
 from aegis_cluster.wire.batch import check_client_batch
@@ -49,9 +48,6 @@ def restore_batches(
     topic = env.topic_of(request.log)
     if topic is None or not topic.token.startswith(RESTORE_TOKEN):
         raise InvalidTopic(f"Cannot restore into {partition.name}: no restore has created it.")
-    release = max(env.metadata.release, env.context.finalized)
-    if not versions.supports_feature(versions.RESTORED_TOPICS, release):
-        raise versions.not_finalized("Restored topics", release)
     if len(exchange.parts) > BATCHES_MAX:
         raise InvalidBatch(f"Cannot restore more than {BATCHES_MAX} batches in one request.")
     batches = list(map(bytes, exchange.parts))

@@ -15,14 +15,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.broker.metadata.requests import reply_with_log_index
 from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
 from aegis_cluster.broker.recovery.inventory import is_incomplete, is_intact, whole_table
 from aegis_cluster.broker.replica.snapshots import ReceivedSnapshot, SnapshotTransferHeader
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.cluster import recovery
-from aegis_cluster.cluster.controller import missing_finalize_command
 from aegis_cluster.errors import DiskFull, NotReady, Refused
 from aegis_cluster.ids import METADATA_LOG, METADATA_TOPIC, RecordOffset, TopicPartition, is_leap
 from aegis_cluster.raft.voters import Membership
@@ -80,9 +78,6 @@ class RecoveryRequests:
                 partition = self._env.partitions.get(log_id)
                 if partition is not None and not partition.replica.lacks_leader:
                     raise Refused(f"{partition.name} has a leader again. {_AGAIN}")
-        if command is not None:  # finalizing ends downgrades; the operator has agreed to this, too
-            finalize = partial(missing_finalize_command, release=versions.RECOVERIES.since)
-            self._controller.submit(finalize, lambda *_: None)
         self._controller.submit(
             lambda table: command and recovery.recover(table, request.choices, now_ms),
             reply_with_log_index(exchange),

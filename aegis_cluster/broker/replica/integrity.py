@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 COPYING_AS_NEW_MEMBER: Final = "it joins a partition that was compacted without it"
 """The damage text of a replica that copies its log anew, although nothing is wrong with it."""
 
-log_ = logging.getLogger("aegis_cluster.broker.replica.partition")
+log_ = logging.getLogger(__name__)
 T = TypeVar("T")
 
 

@@ -26,7 +26,6 @@ from aegis_cluster.broker.subscriptions.commands import (
     DeliveredRange,
     Drop,
     Key,
-    MarkLettersResolved,
     OffsetRun,
     Park,
     RecordDelivery,
@@ -135,7 +134,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
             live = self._load_live(created(command))
             past = periods.at_creation(command, left, self.partition.time.now())
             defined = self._defined(live.state, command.rules, definition)
-            live.append([command, *self._if_finalized(past), *defined])
+            live.append([command, *filter(None, [past]), *defined])
             self._note_new(live)
         elif given and live.state.rules._replace(paused=command.rules.paused) != command.rules:
             self.refuse_on_commit(live.index, exchange, _other_rules(live.state, command.rules))
@@ -147,9 +146,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         former = [topic for topic in state.dead_letter_topics if topic != rules.dead_letter]
         kept = tuple(former[-SUBSCRIPTION_FORMER_DEAD_LETTERS_KEPT:])
         is_known = (definition, kept) == (state.definition, state.former_dead_letters)
-        if is_known or not versions.supports_feature(versions.QUEUE_DEFINITIONS, self.release()):
-            return []
-        return [Define(state.key, definition, kept)]
+        return [] if is_known else [Define(state.key, definition, kept)]
 
     def _note_new(self, live: LiveSubscription) -> None:
         if self.now_ms < self._rejoined_ms:
@@ -167,10 +164,6 @@ class SubscriptionCoordinator(LiveSubscriptions):
             )
         return False
 
-    def _if_finalized(self, past: MarkLettersResolved | None) -> list[MarkLettersResolved]:
-        is_written = versions.supports_feature(versions.PERIODS, self.release())
-        return [past] if past is not None and is_written else []
-
     def _is_replaced(self, state: Subscription, command: Create) -> bool:
         """Whether the subscription belongs to an earlier topic of this name. The client may know
         that before this node does: the logs of a later topic have higher numbers."""
@@ -184,19 +177,14 @@ class SubscriptionCoordinator(LiveSubscriptions):
         others = tuple((log, 0) for log in self.logs_of(command.key.topic) if log not in named)
         return msgspec.structs.replace(command, starts=command.starts + others)
 
-    def configure(
-        self, exchange: Exchange, key: Key, rules: Rules, definition: str | None = ""
-    ) -> None:
+    def configure(self, exchange: Exchange, key: Key, rules: Rules, definition: str = "") -> None:
         """Change the rules of a subscription. They also apply to delivered messages.
 
-        definition: "" keeps the present one. None: the client is of an earlier release.
+        definition: "" keeps the present one.
         """
         live = self.known(key)
         before = live.state.rules
-        # An earlier release's worker must not be taken for an operator, whose changes would stay.
-        is_outdated = definition is None and before._replace(paused=rules.paused) != rules
-        definition = "" if is_outdated else definition or live.state.definition
-        defined = self._defined(live.state, rules, definition)
+        defined = self._defined(live.state, rules, definition or live.state.definition)
         if before == rules and defined:
             live.append(defined)
         elif before != rules:  # programs send their rules at every start
@@ -231,7 +219,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
         command = Reset(key, request.token, pairs(request.starts), keeps_other_logs)
         past = periods.at_reset(live.state, command, self.partition.time.now())
         with self._restarting_tasks(key):
-            live.append([command, *self._if_finalized(past), *_restored_progress(request)])
+            live.append([command, *filter(None, [past]), *_restored_progress(request)])
             self.restart_dispatch(live)
         self._note_new(live)
         live.answer(exchange, EmptyReply())
@@ -248,7 +236,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
     def _drop(self, live: LiveSubscription) -> None:
         key = live.state.key
         with self._restarting_tasks(key):
-            live.append([Drop(key), *self._if_finalized(periods.at_deletion(live.state))])
+            live.append([Drop(key), *filter(None, [periods.at_deletion(live.state)])])
             self.live.pop(key)
             self._ending[key] = live.index
         if live.manager is not None and not self.is_orphan(live.state):

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from aegis_cluster import versions
 from aegis_cluster.basics.deadlines import Deadlines
 from aegis_cluster.broker.command_log import Coordinator
 from aegis_cluster.broker.subscriptions import key_ids
@@ -56,7 +55,6 @@ from aegis_cluster.broker.subscriptions.tasks.deliveries import (
     ConsumerOutcomes,
     Deliveries,
     finish_deliveries,
-    sparing_replays,
 )
 from aegis_cluster.broker.subscriptions.tasks.manager import TaskManager
 from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
@@ -168,10 +166,7 @@ class LiveSubscription:
     @property
     def needs_digests(self) -> bool:
         """Whether keys have IDs; see `key_ids`."""
-        release = self.coordinator.release
-        return self.state.rules.has_key_limits and versions.supports_feature(
-            versions.KEY_IDS, release()
-        )
+        return self.state.rules.has_key_limits
 
     def _with_key_ids(self, labels: Sequence[int | None], packed: bytes) -> Sequence[int | None]:
         """Return the labels with the IDs of their keys instead of hashes. Raises `Refused`."""
@@ -262,8 +257,7 @@ class LiveSubscription:
 
     def hand_out(self, poll: messages.PollSubscription, runs: Sequence[DeliveredRange]) -> None:
         """Count the delivery of these messages."""
-        is_noted = versions.supports_feature(versions.POLL_REPLIES, self.coordinator.release())
-        noted = Poll(poll.consumer, poll.number) if is_noted else None
+        noted = Poll(poll.consumer, poll.number)
         self.append([RecordDelivery(self.state.key, tuple(runs), noted)])
 
     def report(
@@ -389,9 +383,7 @@ class LiveSubscription:
             reply = messages.SettleReply(refused=_ranges(refused))
             self.answer(exchange, reply.without_defaults(), is_proposer=False)
             return
-        marks = (
-            request.marks if self.manager is None else sparing_replays(self.state, request.marks)
-        )
+        marks = request.marks
         answers = ConsumerOutcomes(marks, {(log, at): result for log, at, result in results})
         if self.manager is not None and self.tasks is not None:
             workflows = self.manager.table.workflows
@@ -434,11 +426,7 @@ class LiveSubscription:
             if label is not None and self.state.of(log).open[offset].key is None:
                 self.dispatcher.relabel(log, offset, label)
                 labels.append((log, offset, label))
-        # Until the cluster's upgrade is finalized, only this coordinator knows them, and the next
-        # one asks again.
-        if labels and versions.supports_feature(
-            versions.QUEUE_CONTROLS, self.coordinator.release()
-        ):
+        if labels:
             self.append([SetMessageKeys(self.state.key, tuple(labels))])
 
     def settle_on_commit(self, exchange: Exchange, request: messages.SettleDeadLetters) -> None:
@@ -650,10 +638,6 @@ class LiveSubscription:
                 manager.agenda.clock,
                 machine.effects,
             )
-        if not versions.supports_feature(versions.DEAD_LETTER_STATES, self.coordinator.release()):
-            for failure in failures:  # only this coordinator knows them
-                self.state.apply(failure, 0)
-            failures = ()
         parked = command.parked
         while len(parked) > PARKS_OF_A_BATCH:
             self.append([Settle(command.key, parked=parked[:PARKS_OF_A_BATCH])])
@@ -805,10 +789,6 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         commands: those of the queue that belong into the same frame.
         """
         table = manager.table
-        if effects.purge is not None and not versions.supports_feature(
-            versions.PURGES, self.release()
-        ):
-            effects.purge = None
         changes = table.changes_for(effects, manager.log_ms)
         if effects.schedules:
             rows = [(0, table.topic.encode(), schedule, ()) for schedule in effects.schedules]

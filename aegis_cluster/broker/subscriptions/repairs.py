@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.broker.subscriptions import purging
 from aegis_cluster.broker.subscriptions.commands import (
     ClearSpillSets,
@@ -90,9 +89,6 @@ class FailedMessageRequests:
         count = purging.count_waiting(runs, starts, cancelled)
         commands: list[SubscriptionCommand] = [Settle(live.state.key, done=tuple(runs))]
         if spilled := sum(progress.spill_set.messages for progress in live.state.progress.values()):
-            if not versions.supports_feature(versions.PURGES, coordinator.release()):
-                what = "Purges of queues with many postponed messages"
-                raise versions.not_finalized(what, coordinator.release())
             count += spilled
             commands.append(ClearSpillSets(live.state.key, f"{live.state.token}/{live.log_ms}"))
         if live.manager is None:
@@ -183,10 +179,6 @@ class FailedMessageRequests:
             if (start := letter.original or letter.task) is not None
             if request.number or _was_resolved_directly(live, (start.log, start.offset))
         }
-        if request.number and not versions.supports_feature(
-            versions.DEAD_LETTER_STATES, coordinator.release()
-        ):
-            raise NotReady("This node has not heard yet that the cluster is finalized.")
 
         def decide(live: LiveSubscription, lookup: Lookup | None) -> None:
             if isinstance(request, subscription_admin.ReplayLetters) and request.republishes:

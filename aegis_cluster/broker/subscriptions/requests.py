@@ -9,7 +9,6 @@ from heapq import nsmallest
 from itertools import filterfalse, islice
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.basics.quantities import Rate
 from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.subscriptions.commands import STRATEGIES, Create, Rules, key_of
@@ -133,23 +132,16 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
         rules = None if request.rules is None else Rules(*request.rules)
         if rules is not None and rules.strategy not in STRATEGIES:
             raise PeerViolation(f"There is no strategy {rules.strategy[:40]!r}.")
-        if request.rules is not None and request.rules.needs_tasks:
+        if request.rules is not None:
             self._check_limits(request.rules)
-        has_controls = versions.supports_feature(
-            versions.QUEUE_CONTROLS, self._env.metadata.release
-        )
-        if request.rules is not None and request.rules.needs_controls and not has_controls:
-            raise NotReady("This node has not heard yet that the cluster is finalized.")
-        definition = request.definition if isinstance(request.definition, str) else None
+        definition = request.definition or ""
         # "look" needs an existing subscription, and "have" creates a missing one.
         match request.mode, rules:
             case "look", _:
                 coordinator.open_existing(exchange, key)
             case "have", messages.StoredQueueSettings():
                 command = Create(key, request.token, rules, pairs(request.starts))
-                coordinator.create(
-                    exchange, command, given=request.given, definition=definition or ""
-                )
+                coordinator.create(exchange, command, given=request.given, definition=definition)
             case "update", messages.StoredQueueSettings():
                 changes = {n: value for n, value in rules._asdict().items() if request.sets(n)}
                 present = coordinator.known(key).state.rules
@@ -158,8 +150,6 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 raise PeerViolation(f"Cannot {request.mode} a subscription without its options.")
 
     def _check_limits(self, rules: messages.QueueSettings) -> None:
-        if not versions.supports_feature(versions.TASKS, self._env.metadata.release):
-            raise NotReady("This node has not heard yet that the cluster is finalized.")
         try:
             for rate in filter(None, (rules.rate_limit, rules.rate_limit_per_key)):
                 Rate.of(rate)
@@ -176,11 +166,6 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
 
     def _reset(self, exchange: Exchange, request: subscription_admin.ResetSubscription) -> None:
         coordinator = self.of(request)
-        release = self._env.metadata.release
-        if request.keeps_other_logs is True and not versions.supports_feature(
-            versions.SHARE_GROUPS, release
-        ):
-            raise NotReady("This node does not know yet that the cluster is finalized.")
         logs = self._logs_of(request.topic)
         named = {run.log for run in request.finished} | {row.log for row in request.parked}
         if not named <= logs.keys():

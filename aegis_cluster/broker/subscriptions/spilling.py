@@ -19,7 +19,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.broker.subscriptions.commands import (
     CODEC,
     TRACKED,
@@ -79,8 +78,6 @@ class LongDelays:
         lives = filter(None, map(self._coordinator.live.get, self._with_many))
         many = [live for live in lives if live.dispatcher.has_many_delayed]
         self._with_many = {live.state.key: None for live in many}
-        if not versions.supports_feature(versions.QUEUE_CONTROLS, self._coordinator.release()):
-            many = [live for live in many if not _needs_tracking(live)]
         return [live for live in many if live.dispatcher.has_delay_over(LONG_MS, live.now_ms)]
 
     @property

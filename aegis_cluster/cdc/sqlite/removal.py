@@ -90,9 +90,8 @@ def _drop_sequences(connection: sqlite3.Connection) -> None:
 
 
 def release_column(connection: sqlite3.Connection, table: str, column: str) -> None:
-    """Let a migration drop a column of a captured SQLite table that it has just renamed, or any
-    column until the cluster is finalized for release 0.7. Call it before `DROP COLUMN`, in the same
-    transaction. It does nothing to a table that is not captured.
+    """Let a migration drop a column of a captured SQLite table that it has just renamed. Call it
+    before `DROP COLUMN`, in the same transaction. It does nothing to a table that is not captured.
 
     The triggers stop reading the column, and still record every change. The connector then reads
     the table again.

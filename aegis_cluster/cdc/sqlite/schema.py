@@ -210,10 +210,11 @@ def original_table_name(trigger: str) -> str:
     return trigger.removeprefix(f"{PREFIX}_").partition("_")[2]
 
 
-def trigger_sql(table: TableSchema, schema: int, *, allows_drops: bool) -> dict[str, str]:
+def trigger_sql(table: TableSchema, schema: int, *, allows_drops: bool = True) -> dict[str, str]:
     """Return the SQL of a table's triggers, by name.
 
-    allows_drops: False gives the triggers of release 0.6, which SQLite's `DROP COLUMN` fails on.
+    allows_drops: False gives the triggers of release 0.6, to recognize them in a file. They are
+        replaced without reading the table again.
     """
     names = trigger_names(table.name)
     target = quoted(table.name)

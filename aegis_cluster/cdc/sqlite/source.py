@@ -28,11 +28,9 @@ import sqlite3
 import uuid
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.cdc.consistency import ConsistentPoint
 from aegis_cluster.cdc.edits.decision import SourceDefinition
 from aegis_cluster.cdc.envelope import RowChange, changes_of_row
@@ -140,9 +138,8 @@ class SQLiteSource(SourceThread["_Database"]):
 
         def start() -> None:
             self._database = _Database(
-                self._path, self._choice, feed, points, rows_max, self.on_tables, self.warnings,
-                partial(self.may_use, versions.DROPPABLE_COLUMNS),
-            )  # fmt: skip
+                self._path, self._choice, feed, points, rows_max, self.on_tables, self.warnings
+            )
             self._database.share_signal_tables(self.signal_tables)
 
         await self._begin(start)
@@ -248,10 +245,8 @@ class _Database:
         rows_max: int,
         on_tables: Callable[[Tables], None],
         warnings: dict[str, str],
-        may_allow_drops: Callable[[], bool],
     ) -> None:
         self._path = path
-        self._may_allow_drops = may_allow_drops
         self._file = CapturedFile(path, choice, points)
         self._triggers = Triggers(self._file, choice, on_tables, warnings)
         self._snapshots = Snapshots(self._file, rows_max)
@@ -340,7 +335,6 @@ class _Database:
         return self._file.one(f"SELECT 1 FROM {SNAPSHOTS} LIMIT 1") is not None
 
     def _reconcile(self, *, again: bool = False) -> None:
-        self._triggers.allows_drops = self._may_allow_drops()
         self._triggers.reconcile(again=again)
         self._width = log_columns(self._file.connection)
         self._data_version = -1  # `data_version` ignores the writes of this connection
@@ -354,9 +348,6 @@ class _Database:
     def read(self) -> SourceBatch | None:
         """Return the next batch, or None if there is none yet."""
         self._trim(force=False)
-        if not self._triggers.allows_drops and self._may_allow_drops():
-            with self._file.transaction():
-                self._reconcile()
         self._triggers.replaced_columns.scan()
         data_version = self._file.pragma("data_version")
         if data_version == self._data_version and not self._snapshots.pending:

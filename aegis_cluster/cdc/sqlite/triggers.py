@@ -70,8 +70,6 @@ class Triggers:
         self._warnings = warnings
         self._on_tables = on_tables
         self.replaced_columns = ReplacedColumns(file)
-        self.allows_drops = False
-        """See `trigger_sql`."""
 
     def reconcile(self, *, again: bool = False) -> None:
         """Create the triggers that the current tables need.
@@ -115,8 +113,7 @@ class Triggers:
         obstacles |= {name: f"cannot be captured: {reason}" for name, reason in left_out.items()}
         catalog = read_catalog(self._file.connection, there, obstacles)
         self._on_tables(reported._replace(catalog=catalog))
-        if self.allows_drops:
-            self.replaced_columns.follow_tables()
+        self.replaced_columns.follow_tables()
         self._file.schema_version = self._file.pragma("schema_version")
 
     def _renumbered(self, tables: Iterable[TableSchema]) -> list[str]:
@@ -194,7 +191,7 @@ class Triggers:
                 and replace(before, unique=table.unique) == table
                 and not self.replaced_columns.has_any(table, known)
             )
-            wanted = trigger_sql(table, known, allows_drops=self.allows_drops)
+            wanted = trigger_sql(table, known)
             if is_intact and before == table and present == wanted:
                 self._create([present[trigger] for trigger in late], late)  # the newest ones again
                 return
@@ -210,7 +207,7 @@ class Triggers:
             text = "Table %s of %s has no primary key, so it is read again after each VACUUM."
             log.warning(text, name, self._file.name)
         schema = self._file.new_schema(table)
-        expected_sql = trigger_sql(table, schema, allows_drops=self.allows_drops)
+        expected_sql = trigger_sql(table, schema)
         # Deletes may have been missed if a trigger was missing, or if another one fired first. If
         # the key's columns were renamed, each row has another key. So the table is truncated in the
         # feed.

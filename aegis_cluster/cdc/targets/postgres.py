@@ -22,7 +22,7 @@ from aegis_cluster.databases.errors import lacks_schema, sqlstate_of
 from aegis_cluster.databases.postgres import Postgres, import_driver
 from aegis_cluster.errors import SourceError, SourceUnavailable
 
-log = logging.getLogger("aegis_cluster.cdc.mirror.postgres")
+log = logging.getLogger(__name__)
 
 STATEMENTS_MAX: Final = 200
 STATEMENT_BYTES_MAX: Final = 1 << 16

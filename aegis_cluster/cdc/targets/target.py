@@ -14,8 +14,6 @@ PLACEHOLDER: Final = "\0"
 """The placeholder for a value in a statement. No identifier contains it."""
 OFFSETS: Final = "aegis_cdc_offsets"
 """The target's table of offsets, which stores the progress of each feed."""
-_EARLIER_NAMES: Final = {"counted": "identity_columns", "place": "row_id", "twin": "clone"}
-"""The names that members of `Target` have up to release 0.4."""
 
 
 class Target(Protocol):
@@ -30,16 +28,6 @@ class Target(Protocol):
     """A template that compares a column with a value, either of which may be NULL."""
     same_text: str = "{} = {} COLLATE BINARY"
     """A template that compares a column with a value, whatever the column takes for equal."""
-
-    def __init_subclass__(cls, **options: Any) -> None:
-        """Let a member have both of its names, whichever a subclass gives it."""
-        super().__init_subclass__(**options)
-        defined = dict(vars(cls))
-        for earlier, now in _EARLIER_NAMES.items():
-            if earlier in defined and now not in defined:
-                setattr(cls, now, defined[earlier])
-            elif earlier not in defined:
-                setattr(cls, earlier, getattr(cls, now))
 
     def open(self) -> None:
         """Prepare for transactions, the first of which finds a table of offsets."""
@@ -155,8 +143,3 @@ class Target(Protocol):
             " LIMIT 1)",
             values,
         )
-
-
-HOLE: Final = PLACEHOLDER  # its name up to release 0.4
-for _earlier, _now in _EARLIER_NAMES.items():
-    setattr(Target, _earlier, getattr(Target, _now))

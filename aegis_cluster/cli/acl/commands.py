@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster import versions
 from aegis_cluster.cli.acl import audit_log, options, remarks
 from aegis_cluster.cli.app import FAILED, CommandFailed
 from aegis_cluster.cli.connection import Output, cluster_command, json_option
@@ -81,9 +80,6 @@ async def add(engine: StreamingEngine, user: str, grants: list[Grant]) -> Output
     cluster = engine.cluster
     deadline = engine.deadline(None)
     rules = list(by_rule(grants))
-    if not versions.supports_feature(versions.GRANTS, cluster.metadata.release):
-        # Add the further ACLs that these presets have in release 0.3.
-        rules += dict.fromkeys(rule for grant in grants for rule in grant.former_rules())
     acls, user_rules, recorded = await _read(cluster, user, deadline)
     live = in_force(recorded, user_rules)
     warnings = [*remarks.on_user(user, await credentials_of(cluster, user, deadline))]

@@ -72,7 +72,7 @@ def on_prefixes(known: RuleSet, added: Collection[Grant], topics: Collection[str
         for wide in filter(known.__contains__, grant.former_rules()):
             yield (
                 f"The transactional ids {wide.written_name} include those of other applications."
-                f" In a finalized cluster, run `{Grant.of(wide).command('remove')}`."
+                f" Run `{Grant.of(wide).command('remove')}`."
             )
     names = {rule.written_name for rule in new if rule.kind is Kind.TOPIC}
     for rule in others:

@@ -21,7 +21,6 @@ from aegis_cluster.cli.output.terminal import note, say, write, write_exact_json
 from aegis_cluster.client.message_json import message_to_json
 from aegis_cluster.client.subscriptions.parked import each_parked, parked_at
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters, Replayed
-from aegis_cluster.errors import UnsupportedVersion
 from aegis_cluster.wire.exact_json import exact_numbers
 
 if TYPE_CHECKING:
@@ -195,14 +194,7 @@ async def replay(
     parked = [] if only == "dead" else await _chosen_parked(engine, handle, chosen)
     await _check_named(chosen, parked, None if only == "parked" else letters, "replay")
     count = await handle.replay_parked(parked)
-    replayed = Replayed()
-    try:
-        if only != "parked":
-            replayed = await letters.replay(chosen.wants)
-    except UnsupportedVersion as error:
-        if not count:
-            raise
-        note(f"Only parked messages were replayed. {error}")
+    replayed = Replayed() if only == "parked" else await letters.replay(chosen.wants)
     for remark in replayed.remarks(topic):
         note(remark)
     total = count + replayed.count

@@ -54,10 +54,6 @@ def queue() -> None:
     """Manage, pause and purge queues, and their failed messages."""
 
 
-subscription = click.Group("subscription", help="The earlier name of `aegis queue`.", hidden=True)
-subscription.commands = queue.commands
-
-
 @queue.command("list")
 @click.option("--topic", help="Only queues of this topic.")
 @cluster_command()

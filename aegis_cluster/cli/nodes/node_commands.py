@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -35,6 +35,8 @@ config_option: Final = click.option(
     help="The configuration file. Variables such as AEGIS_SHARDS override it, or replace it.",
 )
 
+PEERS_TIMEOUT_S: Final = 2.0
+"""How long a node with an older directory waits for its peers to say which release they write."""
 ORIGINAL_TIMEOUT_S: Final = 3.0
 """How long a node with a new address waits for an answer at its old one."""
 
@@ -80,6 +82,7 @@ def run(config_file: Path | None, **settings: str | None) -> None:
     from aegis_cluster.node.directory.identity import with_stored_node_id
     from aegis_cluster.node.own_address import config_with_address
     from aegis_cluster.node.run import run_node
+    from aegis_cluster.node.upgrades import require_no_older_peers
 
     if settings["secret_file"]:
         os.environ.pop(SECRET_VARIABLE, None)
@@ -87,6 +90,7 @@ def run(config_file: Path | None, **settings: str | None) -> None:
     config_file = config_file and config_file.absolute()
     written = config_with_address(config_file, note)
     config = with_stored_node_id(written)
+    require_no_older_peers(config, _release_at)
     log = config.data / LOG_NAME
     if config.log_format == "text":
         note(f"{config.name} starts; its log is {log}")
@@ -106,6 +110,16 @@ def _node_at(endpoint: str, keys: LinkKeys | None, cluster_id: str) -> int | Non
         return int(asyncio.run(asking)["identity"]["node"])
     except AegisError:
         return None
+
+
+def _release_at(endpoints: Sequence[str], keys: LinkKeys | None, cluster_id: str) -> int | None:
+    from aegis_cluster.client.admin.status import finalized_release
+
+    return asyncio.run(
+        finalized_release(
+            endpoints, PEERS_TIMEOUT_S, keys=keys, insecure=keys is None, cluster_id=cluster_id
+        )
+    )
 
 
 def _find_cluster(config: NodeConfig, notify: Callable[[str], None]) -> bool:

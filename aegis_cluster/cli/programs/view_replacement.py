@@ -9,7 +9,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.databases.address import Address, quoted
 from aegis_cluster.databases.names import name_of
@@ -107,11 +106,7 @@ class ViewReplacement:
     async def prepare(
         self, engine: StreamingEngine, views: Sequence[KeptView], specs: Mapping[str, View]
     ) -> None:
-        """Create the tables that are missing. Raises `UnsupportedVersion`, and as
-        `view_exchange.prepare` does."""
-        cluster = engine.cluster
-        if not await cluster.supports_feature(versions.REPLACED_VIEWS, engine.deadline(None)):
-            raise versions.not_finalized("Replaced views", cluster.metadata.release)
+        """Create the tables that are missing. Raises as `view_exchange.prepare` does."""
         self._waiting = []
         for view in views:
             spec = specs[view.name]

@@ -11,7 +11,6 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.background.discovery import FoundParts
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
@@ -168,11 +167,9 @@ class ViewsProgram(Program):
             raise
 
     async def _signals(self, engine: StreamingEngine) -> SignalChoice | None:
-        """Release 0.6 would take a table without rows for an empty one."""
         views = [node.spec for node in self._processor.topology.views]
         is_possible = (
             self._given.dialect == "source"
-            and versions.supports_feature(versions.VIEW_SIGNALS, engine.cluster.metadata.release)
             and await in_thread_to_end(partial(plan_ahead, views, self._given.source, self._feed))
             and not all(view.origin.needs_rows for view in views)
         )

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.cluster.metadata import NodeState
 from aegis_cluster.ids import (
     DELAYED_TOPIC,
@@ -43,7 +42,6 @@ def as_json(plan: RecoveryPlan, *, done: bool) -> dict[str, Any]:
         "may_lose": plan.start is not None or any(step.choice.may_lose for step in plan.steps),
         "metadata_from": _name(plan, plan.source) if plan.start else None,
         "given_up": [plan.table.nodes[node].name for node in given_up],
-        "finalizes": _finalizes(plan),
         "partitions": [
             {
                 "topic": step.name.topic,
@@ -84,9 +82,6 @@ def as_lines(plan: RecoveryPlan) -> Iterator[str]:
     if any(step.choice.may_lose for step in users):
         yield "A transaction that had records there may be left with only its other ones."
     yield from about_left(plan)
-    if _finalizes(plan):
-        release = versions.name_of(versions.RECOVERIES.since)
-        yield f"The cluster is finalized at release {release}: no node can go back to an older one."
 
 
 def about_left(plan: RecoveryPlan) -> Iterator[str]:
@@ -148,10 +143,6 @@ def _about(plan: RecoveryPlan, step: RecoveryStep) -> str:
             f" Its next record gets offset {choice.next_offset}, as readers may have come so far."
         )
     return text
-
-
-def _finalizes(plan: RecoveryPlan) -> bool:
-    return not plan.is_empty and plan.table.release < versions.RECOVERIES.since
 
 
 def _name(plan: RecoveryPlan, member: Member) -> str:

@@ -26,7 +26,6 @@ from aegis_cluster.errors import (
     TopicNotFound,
     Unauthorized,
     Unavailable,
-    UnsupportedVersion,
     WrongCluster,
 )
 from aegis_cluster.ids import METADATA_LOG, METADATA_TOPIC
@@ -164,11 +163,6 @@ class RecoveryRun:
             if has_time:
                 return None
             raise NotReady(f"There was no time to wait for {endpoint}; raise --timeout.") from error
-        except UnsupportedVersion as error:
-            raise UnsupportedVersion(
-                f"The node at {endpoint} runs a release that cannot recover. Start all nodes that"
-                " are left with this one first."
-            ) from error
         except OutcomeUnknown as error:
             raise NotReady(
                 f"The node at {endpoint} has stopped answering. Run the command again."

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 RETRY: Final = Backoff(0.5, 5.0)
 
-log = logging.getLogger("aegis_cluster.worker")
+log = logging.getLogger(__name__)
 
 
 async def wait_for_cluster(connect: Callable[[], StreamingEngine]) -> bool:

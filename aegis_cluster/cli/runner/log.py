@@ -15,7 +15,7 @@ from aegis_cluster.client.subscriptions.hooks import add_job_hook
 from aegis_cluster.client.subscriptions.job import CURRENT_JOB
 from aegis_cluster.host import python_internals
 
-log = logging.getLogger("aegis_cluster.worker")
+log = logging.getLogger(__name__)
 
 
 class LineFormatter(logging.Formatter):

@@ -44,7 +44,7 @@ REAP_S: Final = 0.5
 
 Start = Callable[[Settings], Process]
 
-log = logging.getLogger("aegis_cluster.worker")
+log = logging.getLogger(__name__)
 
 
 class Parent:

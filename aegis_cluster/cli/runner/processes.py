@@ -45,7 +45,7 @@ SILENT_S: Final = 10.0
 """A process is unhealthy after this time without a heartbeat."""
 TAKE_OVER_S: Final = 3.0
 
-log = logging.getLogger("aegis_cluster.worker")
+log = logging.getLogger(__name__)
 
 
 class Process(Protocol):

@@ -34,7 +34,7 @@ HEALTH_EVERY_S: Final = 2.0
 TRACEBACKS_MAX: Final = 50
 PROBLEM_CHARS_MAX: Final = 2_000
 
-log = logging.getLogger("aegis_cluster.worker")
+log = logging.getLogger(__name__)
 
 
 class Reporter:

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 EXTEND_S: Final = 3.0
 FAIL_S: Final = 10.0
 
-log = logging.getLogger("aegis_cluster.worker")
+log = logging.getLogger(__name__)
 
 
 class ParentAcknowledger:

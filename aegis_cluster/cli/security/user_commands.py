@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster import versions
 from aegis_cluster.cli.acl.commands import MODES, plain_rule, show_rules
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Output, cluster_command
@@ -173,7 +172,7 @@ async def remove(engine: StreamingEngine, name: str, purge: bool, keep_keys: boo
     accounts = await read_accounts(cluster, engine.deadline(None))
     account = accounts.of(name)
     deadline = engine.deadline(None)
-    revokes = not keep_keys and versions.supports_feature(versions.GRANTS, cluster.metadata.release)
+    revokes = not keep_keys
     revoked = sorted({key.public for key in account.keys if revokes and key.state == "active"})
     left = [key for key in account.keys if key.state != "revoked" and key.public not in revoked]
     warnings = [*map(_still_works, left), *accounts.unknown]

@@ -118,7 +118,7 @@ async def consume(
 
     with (
         hint_if_timestamp(start),
-        suppress_failure_logs(logging.getLogger("aegis_cluster.client.read.subscriber")),
+        suppress_failure_logs(logging.getLogger("aegis_cluster.client.read.consumer")),
     ):
         async with engine.subscribe(topic, config) as subscriber:
             if partition is not None:

@@ -1,7 +1,6 @@
 """Changes and lists a cluster's ACL rules, and caches them for a gateway.
 
-A grant records the options of one `aegis acl add`, from which rules were made. `supports_feature`
-says whether the cluster has finalized its upgrade to the release that can store a feature.
+A grant records the options of one `aegis acl add`, from which rules were made.
 """
 
 from __future__ import annotations
@@ -12,8 +11,7 @@ from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
-from aegis_cluster.errors import AegisError, UnsupportedVersion
+from aegis_cluster.errors import AegisError
 from aegis_cluster.security.acl.authorizer import Authorizer
 from aegis_cluster.security.acl.model import Caller, Effect, Mode, check_rule, plain_host
 from aegis_cluster.security.acl.table import Acls
@@ -48,8 +46,6 @@ async def change_rules(
         check_rule(rule)
     steps = [(rule, True) for rule in new] + [(rule, False) for rule in removed if rule not in new]
     steps.sort(key=lambda step: (step[0].effect is Effect.DENY) != step[1])
-    if new:
-        await _require_release(cluster, deadline)
     index = 0
     for some in in_chunks(steps):
         request = ChangeRules(
@@ -62,20 +58,17 @@ async def change_rules(
 
 async def read_grants(cluster: ClusterClient, user: str, deadline: float) -> set[Grant]:
     """Return the recorded grants of a user."""
-    if not versions.supports_feature(versions.GRANTS, cluster.metadata.release):
-        return set()
     return {*chain(*(await cluster.ask_controller(AskGrants(user), deadline)).chunks)}
 
 
 async def record_grants(
     cluster: ClusterClient, before: set[Grant], after: set[Grant], deadline: float
 ) -> None:
-    """Change the recorded grants, if the cluster can store any."""
-    if versions.supports_feature(versions.GRANTS, cluster.metadata.release):
-        for some in in_chunks(sorted(after - before)):
-            await cluster.ask_controller(ChangeGrants(some, []), deadline)
-        for some in in_chunks(sorted(before - after)):
-            await cluster.ask_controller(ChangeGrants([], some), deadline)
+    """Change the recorded grants."""
+    for some in in_chunks(sorted(after - before)):
+        await cluster.ask_controller(ChangeGrants(some, []), deadline)
+    for some in in_chunks(sorted(before - after)):
+        await cluster.ask_controller(ChangeGrants([], some), deadline)
 
 
 async def set_mode(
@@ -87,8 +80,6 @@ async def set_mode(
     without_keys: enforce ACLs at the gateways although native clients have no keys to
         authenticate with.
     """
-    if mode is not Mode.OFF:
-        await _require_release(cluster, deadline)
     done = await cluster.ask_controller(SetMode(mode, without_keys), deadline)
     await cluster.await_propagation(done.index, deadline)
 
@@ -98,11 +89,6 @@ async def read_acls(cluster: ClusterClient, deadline: float) -> Acls:
     copy = AclCache(cluster)
     await copy.refresh(deadline)
     return copy.acls
-
-
-async def _require_release(cluster: ClusterClient, deadline: float) -> None:
-    if not await cluster.supports_feature(versions.ACLS, deadline):
-        raise versions.not_finalized("ACLs", cluster.metadata.release)
 
 
 class AclCache:
@@ -133,14 +119,7 @@ class AclCache:
     async def refresh(self, deadline: float) -> None:
         """Get what has changed. Raises `Forbidden`, `Unavailable`."""
         asked = AskAcls(self.acls.version if self.is_known else None)
-        try:
-            reply = await self._cluster.ask_any(asked, deadline)
-        except UnsupportedVersion as error:
-            if "api" not in error.details:
-                raise
-            if not self.is_known:  # a node of an older release serves, so there are no rules yet
-                self._take(Acls())
-            return
+        reply = await self._cluster.ask_any(asked, deadline)
         self.has_keys = reply.has_keys
         if self.is_known and reply.version <= self.acls.version:
             return

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from aegis_cluster import versions
 from aegis_cluster.wire.descriptions import node_to_fields
 from aegis_cluster.wire.messages.joining import AddNode
 
@@ -24,12 +23,9 @@ async def add_node(
 ) -> NodeAdded:
     """Get the id of a node, and metadata that has it. A repeat gets the same id.
 
-    Raises `ConfigError` with the controller's reason; `UnsupportedVersion` while an upgrade of the
-    cluster is not finalized; `RequestTimeout`, `OutcomeUnknown`.
+    Raises `ConfigError` with the controller's reason, `RequestTimeout`, `OutcomeUnknown`.
     """
     await cluster.refresh([], deadline)
-    if not versions.supports_feature(versions.MOVES, cluster.metadata.release):
-        raise versions.not_finalized("New nodes", cluster.metadata.release)
     added = await cluster.ask_controller(AddNode(node_to_fields(info), replaces, dry_run), deadline)
     await cluster.refresh([], deadline, added.index)
     return added

@@ -7,13 +7,11 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from aegis_cluster import versions
 from aegis_cluster.errors import (
     ConfigError,
     OutcomeUnknown,
     RequestTimeout,
     Unavailable,
-    UnsupportedVersion,
 )
 from aegis_cluster.wire.messages.base import Message
 from aegis_cluster.wire.messages.moves import AskMoves, Moves, NodeRow
@@ -33,13 +31,7 @@ LOOK_S: Final = 10.0
 
 async def ask(cluster: ClusterClient, request: Request[R], deadline: float) -> R:
     """Send one of `wire.messages.moves` to the controller. Raises as `ask_controller` does."""
-    try:
-        return await cluster.ask_controller(request, deadline, reply_s=REPLY_S)
-    except UnsupportedVersion as error:
-        if "api" not in error.details:
-            raise
-        # The controller does not know the request, so a rolling upgrade is unfinished.
-        raise versions.not_finalized("Moves of replicas", cluster.metadata.release) from error
+    return await cluster.ask_controller(request, deadline, reply_s=REPLY_S)
 
 
 async def follow(

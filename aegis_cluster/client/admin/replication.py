@@ -11,7 +11,7 @@ from aegis_cluster.basics.topic_roles import METADATA_TOPIC, is_internal_topic
 from aegis_cluster.client.admin import moves
 from aegis_cluster.client.admin.status import SHARD_TIMEOUT_S, take_status_snapshot
 from aegis_cluster.client.admin.status_snapshot import REASONS
-from aegis_cluster.errors import Forbidden, RequestTimeout, TopicNotFound, UnsupportedVersion
+from aegis_cluster.errors import Forbidden, RequestTimeout, TopicNotFound
 from aegis_cluster.wire.messages.moves import Rebalance
 
 if TYPE_CHECKING:
@@ -68,9 +68,8 @@ async def replicate_all(
 
 
 async def spread_leaders(cluster: ClusterClient, timeout_s: float) -> None:
-    """Rebalance, since the first node still leads everything. A long rebalance goes on without us,
-    and the data of release 0.2 or older allows none."""
-    with suppress(RequestTimeout, UnsupportedVersion):
+    """Rebalance, since the first node still leads everything. A long one goes on without us."""
+    with suppress(RequestTimeout):
         deadline = cluster.deadline(timeout_s)
         await moves.ask(cluster, Rebalance(), deadline)
         await moves.follow(cluster, moves.is_balanced, deadline=deadline)

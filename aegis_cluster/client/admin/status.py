@@ -23,11 +23,12 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
 from msgspec.structs import asdict
 
 from aegis_cluster import versions
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.admin.readiness import not_ready
 from aegis_cluster.client.admin.status_snapshot import StatusSnapshot, keeping_up
 from aegis_cluster.client.connection.cluster import ClusterClient, addresses_of
 from aegis_cluster.config import control_endpoint
-from aegis_cluster.errors import AegisError
+from aegis_cluster.errors import AegisError, UnsupportedVersion
 from aegis_cluster.ids import METADATA_LOG
 from aegis_cluster.wire.messages.bootstrap import EMPTY_DISK
 from aegis_cluster.wire.messages.records import AskMetadata, AskStatus, AskView, StepDown
@@ -146,10 +147,30 @@ async def finalize(
     Raises `UnsupportedVersion` if a node runs an older release; `NotReady`, which names a node that
     does not answer; `Unavailable`, `WrongCluster`, `RequestTimeout`, `OutcomeUnknown`.
     """
-    async with client_for(bootstrap, timeout, **access) as (cluster, deadline):
+    async with client_for(bootstrap, timeout, stale_ok=True, **access) as (cluster, deadline):
         await cluster.connect(deadline)
         await _require_one_release(cluster, deadline)
         return versions.name_of(await cluster.finalize("", deadline, without))
+
+
+async def finalized_release(
+    endpoints: Sequence[str], timeout: float, **access: Unpack[ConnectionOptions]
+) -> int | None:
+    """Return the newest release at which one of these nodes is finalized, or None if none answers.
+
+    Raises `UnsupportedVersion` if one runs a program that does not work with this one.
+    """
+
+    async def ask(endpoint: str) -> int:
+        try:
+            return (await cluster.ask(endpoint, AskMetadata(0, [], True), deadline)).release
+        except UnsupportedVersion:
+            raise
+        except AegisError:
+            return 0
+
+    async with client_for(",".join(endpoints), timeout, **access) as (cluster, deadline):
+        return max(await map_concurrently(ask, endpoints)) or None
 
 
 async def _require_one_release(cluster: ClusterClient, deadline: float) -> None:
@@ -298,8 +319,7 @@ def _release(finalized: int, snapshot: StatusSnapshot) -> dict[str, Any]:
 
 
 def _program(shard: Status) -> str:
-    """The version of a shard's program. Release 0.1 does not report it."""
-    return str(shard.identity.get("program", versions.FIRST_PROGRAM))
+    return str(shard.identity["program"])
 
 
 def node_json(snapshot: StatusSnapshot, info: NodeInfo) -> dict[str, Any]:

@@ -249,9 +249,8 @@ class StatusSnapshot:
         return PartitionStatus(log, replicas, None, in_sync, behind, unreached, leader)
 
     def _why_behind(self, node: NodeId, leader_report: ReplicaReport) -> OutOfSync:
-        usual = "behind" if leader_report.lagging is None else "joining"  # release 0.2 does not say
         lag_rows = (row[1:] for row in leader_report.lagging or () if row[0] == node)
-        reason, frames = next(lag_rows, (usual, None))
+        reason, frames = next(lag_rows, ("joining", None))
         shards = self._shards.get(node)
         is_linked = leader_report.leader in self.reached_by.get(node, ())
         if not is_linked and (not shards or shards[leader_report.group % len(shards)] is None):

@@ -1,13 +1,9 @@
-"""Adds, lists and removes the tokens with which users log in to HTTP.
-
-Tokens need a cluster whose upgrade to their release is finalized, which `supports_feature` checks.
-"""
+"""Adds, lists and removes the tokens with which users log in to HTTP."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from aegis_cluster import versions
 from aegis_cluster.wire.messages.tokens import AddToken, AskTokens, RemoveToken
 
 if TYPE_CHECKING:
@@ -26,8 +22,6 @@ async def remove_token(cluster: ClusterClient, token_id: str, deadline: float) -
 
 
 async def _change(cluster: ClusterClient, change: AddToken | RemoveToken, deadline: float) -> None:
-    if not await cluster.supports_feature(versions.TOKENS, deadline):
-        raise versions.not_finalized("Tokens", cluster.metadata.release)
     done = await cluster.ask_controller(change, deadline)
     # Wait until the reachable nodes have applied this entry of the metadata log.
     await cluster.await_propagation(done.index, deadline)
@@ -35,8 +29,4 @@ async def _change(cluster: ClusterClient, change: AddToken | RemoveToken, deadli
 
 async def tokens_of(cluster: ClusterClient, token_id: str | None, deadline: float) -> list[Token]:
     """The token with this id, or all, the oldest first. Raises `Unavailable`."""
-    if not versions.supports_feature(versions.TOKENS, cluster.metadata.release):
-        await cluster.refresh([], deadline)
-        if not versions.supports_feature(versions.TOKENS, cluster.metadata.release):
-            return []  # a node may not know the request
     return (await cluster.ask_any(AskTokens(token_id), deadline)).tokens

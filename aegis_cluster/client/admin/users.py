@@ -6,7 +6,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.admin.acls import change_rules, read_acls, read_grants, record_grants
 from aegis_cluster.client.admin.quotas import list_quotas, set_quotas
@@ -111,9 +110,8 @@ async def read_accounts(cluster: ClusterClient, deadline: float) -> Accounts:
     for user in await cluster.users(None, deadline):
         accounts.of(user.name).has_password = True
     try:
-        if versions.supports_feature(versions.TOKENS, cluster.metadata.release):
-            for token in await tokens_of(cluster, None, deadline):
-                accounts.of(token.user).tokens.append(token)
+        for token in await tokens_of(cluster, None, deadline):
+            accounts.of(token.user).tokens.append(token)
     except Forbidden:
         accounts.unknown.append("Tokens are unknown: only administrators see them.")
     try:

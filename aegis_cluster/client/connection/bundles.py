@@ -21,7 +21,6 @@ from aegis_cluster.errors import (
     OutcomeUnknown,
     PeerViolation,
     Unavailable,
-    UnsupportedVersion,
 )
 from aegis_cluster.limits import KIB, TOPIC_CHANGES_MAX
 from aegis_cluster.wire.messages.base import read_result
@@ -93,10 +92,6 @@ class TopicChangeBatcher:
             rows = [(int(change.request.api), list(change.request)) for change in bundle]
             results = (await self._ask(endpoint, ChangeTopics(rows), deadline)).results
         except AegisError as error:
-            if isinstance(error, UnsupportedVersion) and len(bundle) > 1:  # release 0.2
-                await map_concurrently(
-                    lambda change: self._send(endpoint, [change]), bundle, len(bundle)
-                )
             for change in bundle:
                 _settle(change, error)
             return

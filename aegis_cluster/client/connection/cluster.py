@@ -329,9 +329,18 @@ class ClusterClient:
                     link.expect(self.metadata.cluster_id)
             except PeerViolation as error:
                 raise Unavailable(f"A node's reply is malformed. {error}") from error
+        if self.metadata.release < versions.FLOOR and not self._stale_ok:
+            await self._require_floor(deadline)
         self._heard_at = self.now()
         if self._nodes_timer is None and isinstance(self.metadata.routes, TcpRoutes):
             self._follow_nodes()
+
+    async def _require_floor(self, deadline: float) -> None:
+        """Refuse a cluster that still writes the formats of a release before `FLOOR`."""
+        # A node that has just joined may not know the release yet.
+        await self.ask_around(lambda reply: reply.release >= versions.FLOOR, deadline)
+        if self.metadata.release < versions.FLOOR:
+            raise versions.never_finalized(self.metadata.release)
 
     async def _ask_for_nodes(self, deadline: float) -> None:
         with contextlib.suppress(AegisError):
@@ -367,10 +376,9 @@ class ClusterClient:
         in the audit log."""
         from aegis_cluster.wire.messages.acls import CheckAcls, in_chunks
 
-        with contextlib.suppress(UnsupportedVersion):  # a node of release 0.3
-            if self.metadata.user:
-                for some in in_chunks(needs):
-                    await self.ask_any(CheckAcls(some), deadline)
+        if self.metadata.user:
+            for some in in_chunks(needs):
+                await self.ask_any(CheckAcls(some), deadline)
 
     async def look_up(self, topics: Iterable[str], deadline: float) -> None:
         """Request those of these topics that are not known, all at once. Raises `Unavailable`."""
@@ -627,12 +635,6 @@ class ClusterClient:
         request = AlterTopic(name, partitions, dict(changes), last)
         done = await self.ask_controller(request, deadline)
         await self.await_metadata([name], deadline, done.index)
-        if partitions and not versions.supports_feature(versions.GROWTH, self.metadata.release):
-            log.warning(
-                "Until `aegis cluster finalize`, more partitions do not keep the order of keys:"
-                " readers of %s may get a key's new messages before its older ones.",
-                name,
-            )
         await self.await_propagation(done.index, deadline)
 
     async def await_propagation(self, index: int, deadline: float, release: int = 0) -> None:
@@ -720,15 +722,7 @@ class ClusterClient:
         """
         pauses = RetryDelays(RETRY_BACKOFF, deadline)
         while True:
-            try:
-                reply = await self.ask_controller(
-                    Finalize(wanted, list(without) or UNSET), deadline
-                )
-            except UnsupportedVersion as error:
-                info = self.metadata.nodes.get(self.metadata.controller)
-                if "api" not in error.details or info is None:
-                    raise
-                raise versions.node_too_old_error(info.name, versions.FIRST_PROGRAM) from error
+            reply = await self.ask_controller(Finalize(wanted, list(without) or UNSET), deadline)
             if not reply.why:
                 break
             if self.now() >= deadline - LAST_TRY_S:
@@ -753,8 +747,6 @@ class ClusterClient:
         """Add a user, or replace it, on all nodes that answer. Raises `Refused`."""
         from aegis_cluster.wire.messages.users import SetUser
 
-        if not await self.supports_feature(versions.USERS, deadline):
-            raise versions.not_finalized("Users", self.metadata.release)
         done = await self.ask_controller(SetUser(user, replace), deadline)
         await self.await_propagation(done.index, deadline)
 

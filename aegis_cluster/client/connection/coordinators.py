@@ -12,12 +12,10 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from msgspec import UNSET
 
-from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.errors import AegisError, GroupNotFound, OutcomeUnknown
 from aegis_cluster.ids import GROUPS_TOPIC, LogId, TopicPartition
-from aegis_cluster.limits import GROUP_NAME_CHARS_MAX
 from aegis_cluster.wire.messages.base import CoordinatorRequest, Message, PartitionItem
 from aegis_cluster.wire.messages.groups import (
     AskOffsets,
@@ -82,8 +80,6 @@ async def ask_coordinator(
     """
     if missing is not None and not await exists(cluster, deadline, request.home):
         raise missing
-    if len(request.key) > GROUP_NAME_CHARS_MAX:
-        await _require_long_names(cluster, deadline)
 
     async def find() -> TopicInfo:
         return await internal_topic(cluster, deadline, request.home)
@@ -99,15 +95,6 @@ async def ask_coordinator(
         knows_repeats=request.knows_repeats,
         on_failure=on_failure,
     )
-
-
-async def _require_long_names(cluster: ClusterClient, deadline: float) -> None:
-    """Raise `UnsupportedVersion` while a node may run a release that refuses them."""
-    if not versions.supports_feature(versions.LONG_NAMES, cluster.metadata.release):
-        await cluster.refresh([], deadline)
-    if not await cluster.supports_feature(versions.LONG_NAMES, deadline):
-        what = f"Names of more than {GROUP_NAME_CHARS_MAX} characters"
-        raise versions.not_finalized(what, cluster.metadata.release)
 
 
 async def ask_all(

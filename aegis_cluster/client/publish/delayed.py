@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.quantities import parse_duration
 from aegis_cluster.client.connection import coordinators
@@ -165,7 +164,7 @@ async def send(
 
     row: made at the time `TIMESTAMP_AT_DELIVERY`.
 
-    Raises the errors of `Accumulator.send`, and `UnsupportedVersion`.
+    Raises the errors of `Accumulator.send`.
     """
     cluster = session.cluster
     timestamp_ms, key, value, headers = row
@@ -195,7 +194,9 @@ async def add_schedule(
     deadline: float,
 ) -> tuple[BatchOutcome, int]:
     """Add a record for `__later+`, and return its batch and its index there."""
-    later = cluster.metadata.topics.get(DELAYED_TOPIC) or await _create(cluster, deadline)
+    later = cluster.metadata.topics.get(DELAYED_TOPIC) or await coordinators.internal_topic(
+        cluster, deadline, DELAYED_TOPIC
+    )
     name = topic.encode()
     number = partition_for(name, len(later.partitions))
     record: Row = (0, name, SCHEDULE.encode(schedule), ())
@@ -215,14 +216,6 @@ async def checked_topic(
         info = cluster.metadata.topic(info.name)
         check_message(info, row_bytes(row), has_key=row[1] is not None)
     return info
-
-
-async def _create(cluster: ClusterClient, deadline: float) -> TopicInfo:
-    if not versions.supports_feature(versions.DELAYED_MESSAGES, cluster.metadata.release):
-        await cluster.refresh([], deadline)
-    if not await cluster.supports_feature(versions.DELAYED_MESSAGES, deadline):
-        raise versions.not_finalized("Delayed messages", cluster.metadata.release)
-    return await coordinators.internal_topic(cluster, deadline, DELAYED_TOPIC)
 
 
 async def cancel(cluster: ClusterClient, message_id: str, deadline: float) -> bool:

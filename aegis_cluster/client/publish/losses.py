@@ -25,7 +25,7 @@ FIRST_S: Final = 0.5
 AGAIN_S: Final = 60.0
 """The least time between the warnings of a producer that goes on."""
 
-log = logging.getLogger("aegis_cluster.client.publish.producer")
+log = logging.getLogger(__name__)
 
 _SENDING: Final[set[LossLog]] = set()
 """The logs of the producers that are not closed, and whose messages nobody waits for."""

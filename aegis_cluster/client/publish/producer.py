@@ -14,11 +14,10 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import closing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Self, TypedDict
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypedDict
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.tasks import background_tasks
-from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.options import (
     BOOLEAN,
     Options,
@@ -172,16 +171,13 @@ class ProducerKeywords(TypedDict, total=False):
     transaction_timeout: Seconds | None
 
 
-class Producer(LoopPostMixin, LegacyMethods):
+class Producer(LoopPostMixin):
     """Sends messages without waiting for each receipt; made by `engine.producer(...)`. An async
     context manager for one event loop.
 
     Leaving the block waits until all messages are stored, and raises the first failure. After a
     cancellation or Ctrl-C it waits for 2 seconds at most.
     """
-
-    # Maps the legacy names of methods to their current names.
-    _EARLIER: ClassVar = {"publish": "_publish", "publish_many": "_publish_many"}
 
     def __init__(
         self,

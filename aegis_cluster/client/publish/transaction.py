@@ -13,11 +13,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, Unpack
+from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.tasks import Tasks
-from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.fixed_arguments import (
@@ -103,7 +102,7 @@ class TransactionalProducer(ProducerIdentity):
             await self._open._abandon()  # noqa: SLF001
 
 
-class Transaction(LoopPostMixin, LegacyMethods):
+class Transaction(LoopPostMixin):
     """A transaction, made by `producer.transaction()`: an `async with` block that commits at its
     end, and aborts if it ends with an exception. Belongs to one event loop.
 
@@ -112,9 +111,6 @@ class Transaction(LoopPostMixin, LegacyMethods):
     if another producer has taken over the transactional id, and `OutcomeUnknown` if the coordinator
     has not answered by the deadline. `outcome` then settles it.
     """
-
-    # Method names of release 0.1, with the methods that they stand for.
-    _EARLIER: ClassVar = {"drop": "_drop", "send_encoded": "_send_encoded"}
 
     def __init__(self, owner: TransactionalProducer, subscribers: tuple[Subscriber, ...]) -> None:
         self._owner = owner

@@ -91,7 +91,7 @@ async def release(
     cluster: ClusterClient, name: str, identity: ProducerIdAndEpoch, deadline: float
 ) -> None:
     """Delete a transactional id that will not be used again. Raises `RequestTimeout`,
-    `OutcomeUnknown`, and `UnsupportedVersion` if its coordinator runs release 0.5 or older."""
+    `OutcomeUnknown`."""
     await ask_coordinator(cluster, ReleaseProducer(name, *identity), deadline)
 
 

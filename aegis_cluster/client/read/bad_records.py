@@ -31,7 +31,7 @@ SendDeadLetter = Callable[[str, Message], Awaitable[None]]
 ERROR_CHARS_MAX: Final = 1_000
 _ENDING: Final = ".dead"
 
-log = logging.getLogger("aegis_cluster.client.read.subscriber")
+log = logging.getLogger(__name__)
 
 
 class BadRecords:

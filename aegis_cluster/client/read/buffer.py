@@ -180,11 +180,11 @@ class ReadBuffer:
             if partition in self.spans:  # `on_assigned` has given it a checkpoint
                 fetcher.guard(partition, self.point(partition, offset).fingerprint)
 
-    def stop(self, places: Iterable[TopicPartition]) -> None:
+    def stop(self, partitions: Iterable[TopicPartition]) -> None:
         """Stop to read partitions, because they are revoked or the membership has ended."""
         self.end_run()  # an error may have ended the membership
         fetcher = self.reader()
-        gone = set(places)  # the argument has its name from release 0.1.0
+        gone = set(partitions)
         fetcher.remove_partitions(gone)
         for partition in gone:
             self.drop(partition)

@@ -73,7 +73,7 @@ _OBJECTS_ARE_MANUAL: Final = (
     " `auto_commit = true` makes both automatic."
 )
 
-log = logging.getLogger("aegis_cluster.client.read.subscriber")
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 OnPartitions = Callable[[list[TopicPartition]], object]

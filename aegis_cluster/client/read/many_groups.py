@@ -5,14 +5,13 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.coordinators import ask_coordinator, list_groups
-from aegis_cluster.client.read.consumer_group import ConsumerGroup, description_of
-from aegis_cluster.errors import AegisError, GroupNotFound, UnsupportedVersion
+from aegis_cluster.client.read.consumer_group import description_of
+from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GROUPS_TOPIC
 from aegis_cluster.limits import GROUPS_DESCRIBED_MAX
 from aegis_cluster.wire.messages.groups import DescribeGroups
@@ -80,11 +79,6 @@ async def _describe_first(
     """Describe the first of these groups, and as many more as one reply holds."""
     cluster = session.cluster
     request = DescribeGroups(partition, tuple(names[:GROUPS_DESCRIBED_MAX]))
-    try:
-        reply = await ask_coordinator(cluster, request, cluster.deadline_in(reply_s))
-    except UnsupportedVersion:  # a node of release 0.5
-        with suppress(GroupNotFound):
-            return {names[0]: await ConsumerGroup(session, names[0]).describe(timeout=reply_s)}
-        return {names[0]: None}
+    reply = await ask_coordinator(cluster, request, cluster.deadline_in(reply_s))
     found = {row.name: description_of(cluster, *row) for row in reply.groups}
     return {name: found.get(name) for name in request.groups[: reply.answered]}

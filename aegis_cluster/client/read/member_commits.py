@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 COMMIT_EVERY_S: Final = 0.2
 """Seconds between two commits in the background, if positions have moved."""
 
-log = logging.getLogger("aegis_cluster.client.read.membership")
+log = logging.getLogger(__name__)
 
 
 class MemberCommits:

@@ -228,7 +228,7 @@ class FetchSession(Generic[T]):
         if self._hello is None:
             self._hello = link.hello
             self._number = link.new_number()
-        if self._hello is not link.hello:  # the node may be of an older release now
+        if self._hello is not link.hello:  # the node may have been restarted
             raise NotReady("The session has ended with its connection.", session=self._number)
         step.number = self._number
         reply = await link.request_while_receiving(

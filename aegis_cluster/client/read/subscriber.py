@@ -13,10 +13,9 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from typing import TYPE_CHECKING, ClassVar, Generic, Self
+from typing import TYPE_CHECKING, Generic, Self
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.legacy_methods import LegacyMethods
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.delivery import AsyncItemIterator
 from aegis_cluster.client.fixed_arguments import copies_args
@@ -43,22 +42,9 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
 
 
-class Subscriber(LegacyMethods, Generic[ModelT]):
+class Subscriber(Generic[ModelT]):
     """Reads the messages of some topics, each partition in order. Made by `engine.subscribe`, for
     one event loop."""
-
-    _EARLIER: ClassVar = {
-        "begin": "consumer.buffer.begin",
-        "commit_within": "consumer.transactional.commit_within",
-        "committed_within": "consumer.transactional.committed_within",
-        "go_back_for": "consumer.transactional.go_back_for",
-        "hand_out_again": "consumer.hand_out_again",
-        "handled": "consumer.handled",
-        "is_committed_by": "consumer.transactional.is_committed_by",
-        "is_waiting": "consumer.buffer.is_waiting",
-        "positions_in_hand": "consumer.transactional.in_hand",
-        "stop": "consumer.buffer.stop",
-    }
 
     def __init__(
         self,

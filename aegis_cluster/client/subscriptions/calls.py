@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from msgspec.structs import replace
 
-from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import (
     COORDINATOR_REPLY_S,
     ask_coordinator,
@@ -168,43 +167,17 @@ class SubscriptionCalls:
         deadline: float,
         definition: str = "",
     ) -> OpenReply:
-        """Change the named rules. The others are sent as they were, for nodes before 0.4."""
+        """Change the named rules."""
         rules = replace(before.rules, **{name: getattr(wanted, name) for name in names})
         request = OpenSubscription(
             *self.key, "update", "", rules, (), True, tuple(names), definition
         )
-        opened = await self.ask(request, deadline)
-        is_listed = versions.supports_feature(
-            versions.QUEUE_DEFINITIONS, self.cluster.metadata.release
-        )
-        if before.rules.dead_letter not in ("", rules.dead_letter) and not is_listed:
-            logger.warning(
-                "The queue %s of %s no longer lists or replays dead letters in %s. If any are left"
-                " there, make that its dead letter topic again, and replay them first.",
-                self.name,
-                self.topic,
-                before.rules.dead_letter,
-            )
-        return opened
+        return await self.ask(request, deadline)
 
     async def set_paused(self, deadline: float, *, is_paused: bool) -> None:
         """Pause or resume the subscription. Raises `SubscriptionNotFound`."""
         opened = await self.open("look", deadline)
-        if is_paused:
-            await self.require_controls("Paused queues", deadline)
-        # Older nodes do not know the rule, and have no paused queue.
-        if (
-            versions.supports_feature(versions.QUEUE_CONTROLS, self.cluster.metadata.release)
-            or opened.rules.paused
-        ):
-            await self.update(opened, replace(opened.rules, paused=is_paused), ["paused"], deadline)
-
-    async def require_controls(self, what: str, deadline: float) -> None:
-        """Raise `UnsupportedVersion` while a node may run a release without `QUEUE_CONTROLS`."""
-        if not versions.supports_feature(versions.QUEUE_CONTROLS, self.cluster.metadata.release):
-            await self.cluster.refresh([], deadline)
-        if not await self.cluster.supports_feature(versions.QUEUE_CONTROLS, deadline):
-            raise versions.not_finalized(what, self.cluster.metadata.release)
+        await self.update(opened, replace(opened.rules, paused=is_paused), ["paused"], deadline)
 
     async def parked(
         self, after: tuple[int, int], count: int, deadline: float

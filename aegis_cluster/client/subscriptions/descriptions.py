@@ -299,12 +299,8 @@ async def describe(calls: SubscriptionCalls, deadline: float) -> SubscriptionDes
         positions[partition] = progress.position
         if progress.partition in ends:
             bounds = ends[progress.partition]
-            settled = progress.position + progress.ahead
             lag[partition] = progress.lag(bounds.high_watermark)
-            if progress.lost_unread is None:  # from a node before release 0.3: at least so many
-                lost += max(0, bounds.log_start - settled)
-            else:
-                lost += progress.lost_unread + progress.lost_open + progress.lost_parked
+            lost += progress.lost_unread + progress.lost_open + progress.lost_parked
     return SubscriptionDescription(
         topic=calls.topic,
         name=calls.name,

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.settling import SettleDecision
 
 
-log = logging.getLogger("aegis_cluster.client.subscriptions.runner")
+log = logging.getLogger(__name__)
 
 
 def log_failure(

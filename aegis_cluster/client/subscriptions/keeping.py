@@ -16,7 +16,6 @@ from aegis_cluster.errors import (
     LockLost,
     MessageTooLarge,
     TopicNotFound,
-    UnsupportedVersion,
 )
 from aegis_cluster.limits import TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.messages.workflows import ENTRY, Address, Entry, EntryKind
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.holdings import MessageLock
     from aegis_cluster.client.subscriptions.task_runs import TaskRun
 
-_WARNING: Final = RepeatedWarning(logging.getLogger("aegis_cluster.client.workflows"))
+_WARNING: Final = RepeatedWarning(logging.getLogger(__name__))
 
 
 async def keep_enqueued(
@@ -48,6 +47,6 @@ async def keep_enqueued(
             accepted(await client.write([Entry(EntryKind.KEEP, "", children=children)]))
     except LockLost:  # its next attempt does this
         return
-    except (Forbidden, MessageTooLarge, TopicNotFound, UnsupportedVersion) as error:
+    except (Forbidden, MessageTooLarge, TopicNotFound) as error:
         text = f"The task {task.id} cannot keep the IDs that it has enqueued while it lives."
         _WARNING.warn(queue[0], f"{text} {error}")

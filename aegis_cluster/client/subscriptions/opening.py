@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from aegis_cluster import versions
 from aegis_cluster.client.subscriptions.definitions import QueueDefinition
 from aegis_cluster.client.subscriptions.descriptions import IF_NEW, RULE_OF
 from aegis_cluster.client.subscriptions.renaming import take_over
@@ -19,7 +18,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.definitions import DeclaredQueue
     from aegis_cluster.wire.messages.subscriptions import OpenReply, StartOffset
 
-log = logging.getLogger("aegis_cluster.client.subscriptions.persistent")
+log = logging.getLogger(__name__)
 
 
 async def open_queue(
@@ -32,19 +31,16 @@ async def open_queue(
 
     starts: where a new queue begins.
     """
-    release = calls.cluster.metadata.release
     rules = declared.config.rules
     if declared.config.keep_unfinished == IF_NEW:
-        # This must not finalize (irreversibly complete) the upgrade of a single node.
-        rules.keep_unfinished = versions.supports_feature(versions.QUEUE_CONTROLS, release)
+        rules.keep_unfinished = True
     predecessor = await take_over(calls.cluster, declared, deadline)
     inherited = {} if predecessor is None else declared.inherited_from(predecessor)
     rules = replace(rules, **inherited)
 
     def changed_definition(before: QueueDefinition) -> str:
         after = declared.definition(before)
-        is_stored = versions.supports_feature(versions.QUEUE_DEFINITIONS, release)
-        return after.encode() if is_stored and after.encode() != before.encode() else ""
+        return after.encode() if after.encode() != before.encode() else ""
 
     first = changed_definition(QueueDefinition())
     opened = await calls.open("have", deadline, rules, starts, first)

@@ -73,7 +73,6 @@ from aegis_cluster.client.subscriptions.task_runs import (
     counted_function,
     name_of_handler,
 )
-from aegis_cluster.client.tasks.calls import require_tasks
 from aegis_cluster.client.tasks.results import encode_value
 from aegis_cluster.client.topics import TOPIC_KIND, TopicConfig, create_topic
 from aegis_cluster.client.user_functions import is_async
@@ -142,7 +141,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         self, record: ReceivedMessage, lease: MessageLock, subscription: PersistentSubscription
     ) -> None:
         super().__init__(*record._init_arguments())  # noqa: SLF001
-        self.lock = lease  # the argument has its name from release 0.1.0
+        self.lock = lease
         """The lock that this consumer holds. It is for this package."""
         self.subscription = subscription
         """The subscription that has delivered it."""
@@ -503,11 +502,7 @@ class PersistentSubscription(Generic[ModelT]):
         return [QueuePlanner(self._declared(), self.typed and self.typed.model)]
 
     async def _prepare(self, config: PersistentConfig, deadline: float) -> None:
-        """Check that the cluster can store the options, and create the topic for dead letters."""
-        if config.rules.needs_tasks:
-            await require_tasks(self._session.cluster, deadline, "The limits of queues")
-        if config.rules.keep_unfinished:
-            await self.calls.require_controls("Queues with keep_unfinished", deadline)
+        """Create the topic for dead letters."""
         if config.dead_letter is None:
             return
         cluster = self._session.cluster
@@ -829,7 +824,7 @@ class PersistentSubscription(Generic[ModelT]):
         where: replay only the letters for which this is true.
         timeout: for each step of 500 letters.
 
-        Raises `SubscriptionNotFound`, and `UnsupportedVersion` before `finalize`.
+        Raises `SubscriptionNotFound`.
         """
         _check_where(where)
         letters = DeadLetters(self.calls, lambda: self._session.deadline(timeout))
@@ -905,8 +900,7 @@ class PersistentSubscription(Generic[ModelT]):
         """Deliver no messages to any consumer until `resume`, also after restarts.
 
         Running handlers finish, and new messages are accepted and wait. Within a second, consumers
-        give back the messages that they have fetched ahead. Raises `SubscriptionNotFound`, and
-        `UnsupportedVersion` before `finalize`.
+        give back the messages that they have fetched ahead. Raises `SubscriptionNotFound`.
         """
         await self.calls.set_paused(self._session.deadline(timeout), is_paused=True)
 

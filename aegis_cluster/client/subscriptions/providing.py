@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster import versions
 from aegis_cluster.errors import Forbidden, SubscriptionNotFound
 
 if TYPE_CHECKING:
@@ -14,14 +13,9 @@ if TYPE_CHECKING:
 
 
 async def ensure_queue(queue: PersistentSubscription, timeout: float | None = None) -> None:
-    """Create the queue of a new topic, so that it keeps the tasks before the first worker.
-
-    Nothing is created before the cluster has the release in which a queue can suspend retention for
-    its unfinished tasks (`QUEUE_CONTROLS`).
-    """
-    if versions.supports_feature(versions.QUEUE_CONTROLS, queue.calls.cluster.metadata.release):
-        with suppress(Forbidden):  # a sender need not be allowed to read; a worker creates it
-            await queue.create(timeout=timeout)
+    """Create the queue of a new topic, so that it keeps the tasks before the first worker."""
+    with suppress(Forbidden):  # a sender need not be allowed to read; a worker creates it
+        await queue.create(timeout=timeout)
 
 
 class OpenedQueues:

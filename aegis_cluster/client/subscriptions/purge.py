@@ -15,7 +15,7 @@ from aegis_cluster.client.connection.coordinators import ask_coordinator, exists
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.descriptions import listed
 from aegis_cluster.client.tasks import delayed
-from aegis_cluster.client.tasks.calls import TaskClient, has_tasks
+from aegis_cluster.client.tasks.calls import TaskClient
 from aegis_cluster.client.tasks.cancelling import BulkCancellation
 from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.wire.messages.delayed import ListDelayed
@@ -39,7 +39,7 @@ async def bound_tasks(calls: SubscriptionCalls, deadline: float) -> TaskClient |
     """Return the calls about the topic's tasks, if this queue runs them. A queue that has not met
     a task yet takes them over now, so that their states follow what is done to the queue."""
     cluster = calls.cluster
-    if not await has_tasks(cluster, deadline) or not await exists(cluster, deadline, DELAYED_TOPIC):
+    if not await exists(cluster, deadline, DELAYED_TOPIC):
         return None
     await calls.open("look", deadline)
     tasks = TaskClient(cluster, await cluster.topic(calls.topic, deadline))

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 COORDINATOR_TIMEOUT_S: Final = 60.0
 """Reading ahead starts over if the coordinator does not answer for this time."""
 REPORT_RETRY_S: Final = 0.05
-"""Pause before a report is sent again. Coordinators up to release 0.2 do not wait for capacity."""
+"""Pause before a report is sent again."""
 BOUNDARY_S: Final = 0.2
 """Pause before a partition at the boundary of a grown topic is tried again."""
 BOUNDARY_REPORTS_PER_S: Final = 100

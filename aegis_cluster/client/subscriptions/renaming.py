@@ -10,7 +10,6 @@ import asyncio
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import exists
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.definitions import QueueDefinition
@@ -60,8 +59,7 @@ async def succession_of(
     cluster: ClusterClient, declared: DeclaredQueue, deadline: float
 ) -> Succession:
     """Decide without changing anything."""
-    release = cluster.metadata.release
-    if not (declared.handler and versions.supports_feature(versions.SUCCESSIONS, release)):
+    if not declared.handler:
         return Succession()
     topic = declared.topic
     is_new = await look_up(SubscriptionCalls(cluster, topic, declared.name), deadline) is None

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import structs
 
-from aegis_cluster import versions
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.client.message import ReceivedMessage, from_ms, from_record
 from aegis_cluster.client.read.fetcher import Fetcher
@@ -443,10 +442,6 @@ class DeadLetters:
         )
 
     async def _fresh(self, page: _LetterPage) -> list[_StoredLetter]:
-        if not versions.supports_feature(
-            versions.DEAD_LETTER_STATES, self._cluster.metadata.release
-        ):
-            return page.letters
         offsets = await self._ask(page, [stored.written() for stored in page.letters], 0)
         fresh = [stored for stored in page.letters if stored.record.offset in offsets]
         return [stored for stored in fresh if not await self._was_redelivered(stored)]
@@ -480,7 +475,6 @@ class DeadLetters:
     # ---- sending back
 
     async def _dismiss(self, page: _LetterPage, *, ends_tasks: bool = True) -> int:
-        await self._require_states()
         letters = tuple(
             stored.written(stored.task_position)
             if ends_tasks
@@ -491,14 +485,7 @@ class DeadLetters:
         request = DismissLetters(*self._calls.key, *numbered, page.log, page.start, letters)
         return len((await self._calls.ask(request, self._deadline_of())).offsets)
 
-    async def _require_states(self) -> None:
-        if not await self._cluster.supports_feature(
-            versions.DEAD_LETTER_STATES, self._deadline_of()
-        ):
-            raise versions.not_finalized("Replays of dead letters", self._cluster.metadata.release)
-
     async def _replay(self, page: _LetterPage, replayed: Replayed) -> None:
-        await self._require_states()
         info = await self._cluster.topic(self._calls.topic, self._deadline_of())
         ends = await list_offsets(self._cluster, info.name, self._deadline_of())
         present = []

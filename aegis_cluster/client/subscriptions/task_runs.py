@@ -17,7 +17,6 @@ from functools import partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.tasks.calls import TaskClient
 from aegis_cluster.client.tasks.ids import id_at, id_named
@@ -108,9 +107,7 @@ class TaskTableBinder:
     async def declare_handler(self) -> None:
         """Name the handler to the coordinator of a queue that has the task table."""
         cluster = self._calls.cluster
-        if not self._is_declared and versions.supports_feature(
-            versions.SUCCESSIONS, cluster.metadata.release
-        ):
+        if not self._is_declared:
             with suppress(AegisError):  # it is tried again when the coordinator changes
                 deadline = cluster.now() + DECLARE_S
                 tasks = TaskClient(cluster, await cluster.topic(self._calls.topic, deadline))
@@ -128,21 +125,16 @@ class TaskTableBinder:
         name = self._calls.name
         if cluster.now() < self._again_at[has_seen_tasks]:
             return
-        if has_seen_tasks and not versions.supports_feature(
-            versions.TASKS, cluster.metadata.release
-        ):
-            await cluster.refresh([], deadline)
-        if versions.supports_feature(versions.TASKS, cluster.metadata.release):
-            tasks = TaskClient(cluster, await cluster.topic(topic, deadline))
-            handler = self._calls.handler
-            holder = await tasks.bind(name, deadline, creates=has_seen_tasks, handler=handler)
-            if has_seen_tasks and holder not in (name, self._holder):
-                self._holder = holder
-                log.warning(
-                    "The queue %s keeps the states of the tasks of %s, so %s gets them as plain"
-                    " messages: it stores no results, and ignores priorities and cancellations. If"
-                    " it should run them instead, delete the other queue. With skip_cancelled=True,"
-                    " it leaves out cancelled tasks.",
-                    *(holder, topic, name),
-                )
+        tasks = TaskClient(cluster, await cluster.topic(topic, deadline))
+        handler = self._calls.handler
+        holder = await tasks.bind(name, deadline, creates=has_seen_tasks, handler=handler)
+        if has_seen_tasks and holder not in (name, self._holder):
+            self._holder = holder
+            log.warning(
+                "The queue %s keeps the states of the tasks of %s, so %s gets them as plain"
+                " messages: it stores no results, and ignores priorities and cancellations. If"
+                " it should run them instead, delete the other queue. With skip_cancelled=True,"
+                " it leaves out cancelled tasks.",
+                *(holder, topic, name),
+            )
         self._again_at[has_seen_tasks] = cluster.now() + (ASK_AGAIN_S if has_seen_tasks else 1.0)

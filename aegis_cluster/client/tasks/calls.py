@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.backoff import RetryDelays
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection import coordinators
@@ -55,21 +54,6 @@ WATCH_S: Final = 30.0
 """The longest duration of a request that waits. The coordinator answers after half of it."""
 ROW_BYTES: Final = 50
 """About the size of a task in a request, without its names and data."""
-
-
-async def has_tasks(cluster: ClusterClient, deadline: float) -> bool:
-    """Whether the cluster has completed its upgrade to a release that has tasks."""
-    if not versions.supports_feature(versions.TASKS, cluster.metadata.release):
-        await cluster.refresh([], deadline)
-    return versions.supports_feature(versions.TASKS, cluster.metadata.release)
-
-
-async def require_tasks(cluster: ClusterClient, deadline: float, what: str = "Tasks") -> None:
-    """Raise `UnsupportedVersion` while a node may run a release without them."""
-    if await has_tasks(cluster, deadline):
-        return
-    if not await cluster.supports_feature(versions.TASKS, deadline):
-        raise versions.not_finalized(what, cluster.metadata.release)
 
 
 class TaskClient:
@@ -124,7 +108,7 @@ class TaskClient:
     # ---- calls
 
     async def use(self, deadline: float) -> None:
-        """Create the task table, unless it exists. Raises `UnsupportedVersion`."""
+        """Create the task table, unless it exists."""
         if not self.is_used:
             await self._uses.call(None, 0, deadline)
 
@@ -172,7 +156,6 @@ class TaskClient:
     # ---- requests
 
     async def _use(self, callers: list[None], deadline: float) -> list[None]:
-        await require_tasks(self.cluster, deadline)
         await coordinators.internal_topic(self.cluster, deadline, DELAYED_TOPIC)
         if not self.is_used:
             await self.ask(UseTasks, deadline=deadline)
@@ -214,7 +197,7 @@ async def task_calls(session: Session, topic: str, deadline: float) -> TaskClien
 
 
 async def task_client_for_writing(session: Session, topic: str, deadline: float) -> TaskClient:
-    """Return the shared client of a topic, for writing. Raises `UnsupportedVersion`, too."""
+    """Return the shared client of a topic, for writing."""
     calls = await task_calls(session, topic, deadline)
     try:
         await calls.use(deadline)
@@ -227,12 +210,8 @@ async def task_client_for_writing(session: Session, topic: str, deadline: float)
 async def task_client_for_reading(
     session: Session, topic: str, deadline: float
 ) -> TaskClient | None:
-    """Return the shared client of a topic, for reading; None if the topic can have no tasks."""
-    cluster = session.cluster
-    if not versions.supports_feature(versions.TASKS, cluster.metadata.release):
-        await cluster.refresh([], deadline)
+    """Return the shared client of a topic, for reading; None if there is no such topic."""
     try:
-        calls = await task_calls(session, topic, deadline)
+        return await task_calls(session, topic, deadline)
     except TopicNotFound:
         return None
-    return calls if versions.supports_feature(versions.TASKS, cluster.metadata.release) else None

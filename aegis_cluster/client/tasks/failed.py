@@ -8,7 +8,6 @@ from contextlib import suppress
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
-from aegis_cluster import versions
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
@@ -57,13 +56,9 @@ async def resolve(
         is_of_task = letter.message.headers.get(letter_headers.TASK) == letter_id
         return is_of_task and (is_forgotten or letter.delivery_count == view.attempts)
 
-    # From this release on, the coordinator makes the letter obsolete, and a caller need not be
-    # allowed to read it.
-    is_direct = versions.supports_feature(
-        versions.QUEUE_DEFINITIONS, calls.cluster.metadata.release
-    )
     if not (is_forgotten or is_gone):
-        reply = await ask(lacks_letter=is_direct)
+        # The coordinator makes the letter obsolete, so a caller need not be allowed to read it.
+        reply = await ask(lacks_letter=True)
         if not reply.has_letter:
             return reply.is_done
     letters = DeadLetters(
@@ -72,7 +67,7 @@ async def resolve(
     try:
         is_done = await letters.resolve_newest(is_of_failure, dismisses=dismisses)
     except Forbidden:
-        if not (is_direct and dismisses):
+        if not dismisses:
             raise
         is_done = None
     if is_done and is_gone and not dismisses:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from aegis_cluster import errors, versions
+from aegis_cluster import errors
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.tasks.batcher import Batcher
 from aegis_cluster.client.tasks.calls import task_calls
@@ -33,20 +33,6 @@ TIMEOUT_S: Final = 60.0
 OPEN_BYTES: Final = 2_000
 """Counts for each history that is opened, so that a lookup has space for most of them."""
 _ENCODE: Final = msgspec.msgpack.Encoder().encode
-
-
-async def has_workflows(cluster: ClusterClient, deadline: float) -> bool:
-    if not versions.supports_feature(versions.WORKFLOWS, cluster.metadata.release):
-        await cluster.refresh([], deadline)
-    return versions.supports_feature(versions.WORKFLOWS, cluster.metadata.release)
-
-
-async def require_workflows(cluster: ClusterClient, deadline: float, what: str) -> None:
-    """Raise `UnsupportedVersion` while a node may run a release without them."""
-    if await has_workflows(cluster, deadline):
-        return
-    if not await cluster.supports_feature(versions.WORKFLOWS, deadline):
-        raise versions.not_finalized(what, cluster.metadata.release)
 
 
 class QueueHistories:
@@ -95,12 +81,11 @@ class HistoryClient:
         task_id: str,
         lock: tuple[LogId, int, int, int],
     ) -> HistoryClient:
-        """Connect a delivery. Raises `UnsupportedVersion`.
+        """Connect a delivery.
 
         queue: its topic, name and token.
         """
         deadline = session.deadline(None)
-        await require_workflows(session.cluster, deadline, "Durable steps")
         calls = await task_calls(session, queue[0], deadline)
         if queue not in calls.histories:
             calls.histories[queue] = QueueHistories(session.cluster, queue, calls.background)

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, NamedTuple, get_args
 
 from aegis_cluster.basics.options import invalid_option, one_of
@@ -39,7 +39,7 @@ from aegis_cluster.client.tasks.status import (
     with_expiry,
 )
 from aegis_cluster.client.tasks.topic_scan import TopicCursor, TopicScan, id_of
-from aegis_cluster.errors import RequestTimeout, TaskNotFound, UnsupportedVersion
+from aegis_cluster.errors import RequestTimeout, TaskNotFound
 from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.wire.messages.tasks import ListRemoved, State, name_in, position_in
 from aegis_cluster.wire.task_header import function_of
@@ -281,11 +281,9 @@ class Listing:
 
     async def _removed(self, after: DueOrder) -> tuple[list[tuple[DueOrder, str]], int]:
         """Return the next tasks whose delayed messages were cancelled, and their log's time."""
-        with suppress(UnsupportedVersion):  # nodes of release 0.5 do not know them
-            request = ListRemoved(self._calls.topic, after, PAGE)
-            reply = await ask_coordinator(self._calls.cluster, request, self._deadline)
-            return [((due, at), name_in(key)) for due, at, key in reply.tasks], reply.now_ms
-        return [], 0
+        request = ListRemoved(self._calls.topic, after, PAGE)
+        reply = await ask_coordinator(self._calls.cluster, request, self._deadline)
+        return [((due, at), name_in(key)) for due, at, key in reply.tasks], reply.now_ms
 
     async def _in_topic(
         self, behind: TopicCursor | None

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Self
 
 import msgspec
 
-from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.options import parse_options
@@ -35,7 +34,6 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from aegis_cluster.basics.quantities import Seconds, Timeout
-    from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.tasks.status import TaskStatus
     from aegis_cluster.wire.batch import Row
@@ -47,14 +45,6 @@ ARRIVAL: Final = Backoff(0.02, 0.5)
 """The pauses between two polls for a task that the cluster does not know yet."""
 JSON_FIELD: Final = "aegis-task-1"
 """The only field of a task's JSON. Its number is the version of the format."""
-
-
-async def require_planned_tasks(cluster: ClusterClient, deadline: float) -> None:
-    """Raise `UnsupportedVersion` while a node may run a release without them."""
-    if not versions.supports_feature(versions.STAGED_TASKS, cluster.metadata.release):
-        await cluster.refresh([], deadline)
-    if not await cluster.supports_feature(versions.STAGED_TASKS, deadline):
-        raise versions.not_finalized("Tasks in transactions", cluster.metadata.release)
 
 
 class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
@@ -163,7 +153,6 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
 
     async def enqueue(self, session: Session, deadline: float) -> Task:
         """Store the task, unless its ID is known. Raises the errors of `engine.enqueue`."""
-        await require_planned_tasks(session.cluster, deadline)
         (timestamp_ms, key, value, headers), header, naming = self.prepare(session)
         row = timestamp_ms, key, value, headers[:-1]
         return await send_named(session, self.topic, row, header, naming, deadline)

@@ -6,7 +6,6 @@ import uuid
 from typing import TYPE_CHECKING
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.client.tasks.histories import require_workflows
 from aegis_cluster.client.tasks.results import encode_value
 from aegis_cluster.errors import Misuse
 from aegis_cluster.wire.messages.tasks import in_chunks
@@ -36,7 +35,6 @@ class Signal:
 
     async def send(self, calls: TaskClient, task: TaskLookup, deadline: float) -> bool:
         """Return whether the task has the signal."""
-        await require_workflows(calls.cluster, deadline, "Signals")
         fields = (task.workflow_key, task.view.key, self._name, self._id)
         parts = in_chunks(self._value)
         return (await calls.ask(SignalTask, *fields, deadline=deadline, parts=parts)).is_stored

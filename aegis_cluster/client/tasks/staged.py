@@ -20,7 +20,7 @@ from aegis_cluster.client.publish import delayed
 from aegis_cluster.client.session import caller
 from aegis_cluster.client.tasks.calls import task_client_for_writing
 from aegis_cluster.client.tasks.enqueueing import named_task
-from aegis_cluster.client.tasks.planned import ExpectedTask, require_planned_tasks
+from aegis_cluster.client.tasks.planned import ExpectedTask
 from aegis_cluster.errors import AegisError, Misuse
 from aegis_cluster.limits import TASKS_AT_ONCE_MAX
 from aegis_cluster.wire.messages.delayed import SCHEDULE
@@ -52,7 +52,6 @@ class StagedTasks:
         """Add a task to the transaction's batches. Raises the errors of `engine.enqueue`."""
         session = self._session
         record_output_topic(task.topic)
-        await require_planned_tasks(session.cluster, deadline)
         row, header, naming = task.prepare(session)
         await delayed.checked_topic(accumulator, session.cluster, task.topic, row, deadline)
         calls = await task_client_for_writing(session, task.topic, deadline)

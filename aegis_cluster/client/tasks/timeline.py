@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from aegis_cluster.client.message import from_ms
-from aegis_cluster.client.tasks.histories import has_workflows
 from aegis_cluster.client.tasks.ids import id_named
 from aegis_cluster.client.tasks.results import decode_value
 from aegis_cluster.wire.messages.tasks import State, name_in
@@ -52,8 +51,6 @@ class TaskStep:
 
 
 async def timeline(calls: TaskClient, key: str, deadline: float) -> list[TaskStep]:
-    if not await has_workflows(calls.cluster, deadline):
-        return []
     return steps_in((await calls.ask(AskHistory, key, deadline=deadline)).history)
 
 

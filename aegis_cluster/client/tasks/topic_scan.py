@@ -16,7 +16,6 @@ from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.tasks.ids import id_at, id_named
-from aegis_cluster.errors import UnsupportedVersion
 from aegis_cluster.limits import KIB
 from aegis_cluster.wire.messages.tasks import AskTasks, Candidates, ListOutcomes, ListTasks, State
 from aegis_cluster.wire.task_header import header_in
@@ -151,27 +150,13 @@ class TopicScan:
             return Candidates(((0, below),), 0)
         calls = self._calls
         fields = (cast("Any", self._state), log, below, SPANS_AT_ONCE)
-        try:
-            # In this order, because outcomes move from the coordinator to the disk.
-            recent = await calls.ask(ListTasks, *fields, deadline=self.deadline)
-            if self._state not in INDEXED:
-                return recent
-            request = ListOutcomes(calls.topic, *fields)
-            flushed = await ask_coordinator(calls.cluster, request, self.deadline)
-        except UnsupportedVersion:
-            return await self._without_index(log, below)
+        # In this order, because outcomes move from the coordinator to the disk.
+        recent = await calls.ask(ListTasks, *fields, deadline=self.deadline)
+        if self._state not in INDEXED:
+            return recent
+        request = ListOutcomes(calls.topic, *fields)
+        flushed = await ask_coordinator(calls.cluster, request, self.deadline)
         return Candidates((*recent.spans, *flushed.spans), max(recent.floor, flushed.floor))
-
-    async def _without_index(self, log: LogId, below: int) -> Candidates:
-        """Return the candidates as far as a node of release 0.5 knows them."""
-        reach = await self._reach_in(log)
-        if self._state in (State.RUNNING, State.RETRYING):
-            return Candidates(tuple((at, at + 1) for at in (reach.open if reach else ())), 0)
-        if reach is not None and self._state == State.WAITING:
-            return Candidates(((reach.first, below),), 0)
-        if self._state in (State.SUCCEEDED, State.FAILED):
-            return Candidates(((0, reach.end if reach else 0),), 0)
-        return Candidates(((0, below),), 0)
 
     async def _undelivered_from(self, log: LogId) -> int:
         reach = await self._reach_in(log)

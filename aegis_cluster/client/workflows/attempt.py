@@ -41,7 +41,7 @@ CONFIRMED_S: Final = 0.5
 """A step begins only so long after the coordinator has last confirmed the lock."""
 WARNING_SHARE: Final = 0.75
 
-log = logging.getLogger("aegis_cluster.client.workflows")
+log = logging.getLogger(__name__)
 
 
 class Halt(NamedTuple):

@@ -18,7 +18,7 @@ from aegis_cluster.client.subscriptions.handlers import Interrupted
 DURABLE_CALLS: Final = frozenset({"step", "sleep", "wait_for", "spawn", "join"})
 OWN_PACKAGES: Final = ("aegis_cluster.", "asyncio.", "concurrent.")
 
-log = logging.getLogger("aegis_cluster.client.workflows")
+log = logging.getLogger(__name__)
 
 
 def warn_of_cleanup(error: BaseException | None) -> None:

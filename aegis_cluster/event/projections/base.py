@@ -10,10 +10,9 @@ from aegis_cluster.errors import (
     Misuse,
 )
 from aegis_cluster.event.postgres_target import PostgresConnection, PostgresTarget
-from aegis_cluster.event.state import BYTES_AS_TEXT, feature_for, packed, packed_for_old, unpacked
+from aegis_cluster.event.state import BYTES_AS_TEXT, packed, unpacked
 
 if TYPE_CHECKING:
-    from aegis_cluster import versions
     from aegis_cluster.event.model import Event
 
 
@@ -21,12 +20,6 @@ GET_STATE: Final = "SELECT state FROM {} WHERE key = CAST(? AS TEXT)"
 _PUT_STATE: Final = (
     "INSERT INTO {} VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET state = excluded.state"
 )
-
-
-class UnknownRelease(Exception):
-    """Raised if it is not known yet whether the cluster's release can read a state. Its argument
-    is the `FormatFeature` that the state needs: a format feature that only newer releases can
-    read."""
 
 
 class Projection:
@@ -66,10 +59,6 @@ class StateProjection(Projection):
     not text, tuples, sets, times, exact numbers). A state is rejected if it could not be read back
     equal.
     """
-
-    _may_pack: dict[versions.FormatFeature, bool] | None = None
-    """Whether the cluster's release can read states that are stored as bytes, as far as that is
-    known; None: it reads all."""
 
     def key(self, event: Event) -> str | None:
         """The key of the state that an event changes, by default its stream; None: no state."""
@@ -115,13 +104,6 @@ class StateProjection(Projection):
             )
         name = f"The state of {key!r} in {self.name}"
         kept = packed(state, name)
-        if isinstance(kept, bytes) and self._may_pack is not None:
-            needed = feature_for(state)
-            if needed not in self._may_pack:
-                raise UnknownRelease(needed)
-            if not self._may_pack[needed]:
-                # Fall back to plain JSON while the cluster may still be downgraded.
-                kept = packed_for_old(state, name, needed)
         if isinstance(kept, bytes) and isinstance(db, PostgresConnection):
             kept = BYTES_AS_TEXT + kept.hex()
         db.execute(self._sql(_PUT_STATE, db), (key, kept))

@@ -28,10 +28,6 @@ from aegis_cluster.errors import (
 from aegis_cluster.event.model import copy_event
 from aegis_cluster.event.postgres_target import PostgresTarget
 from aegis_cluster.event.projections import dead_letters, skips
-from aegis_cluster.event.projections.base import (
-    Projection,
-    UnknownRelease,
-)
 from aegis_cluster.event.projections.dead_letters import Failed
 from aegis_cluster.event.projections.decoding import Decoding, types_in
 from aegis_cluster.event.projections.target_calls import is_configuration_error
@@ -40,11 +36,14 @@ from aegis_cluster.event.target import ENDS_TRANSACTION_MESSAGE, BuiltinTarget, 
 if TYPE_CHECKING:
     from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
     from aegis_cluster.event.model import Event
+    from aegis_cluster.event.projections.base import (
+        Projection,
+    )
     from aegis_cluster.event.projections.edits import EditRules
     from aegis_cluster.event.store import EventStore
 
 
-log = logging.getLogger("aegis_cluster.event.projection")
+log = logging.getLogger(__name__)
 
 
 class TargetWentBack(Exception):
@@ -166,9 +165,6 @@ class ProjectionWriter:
 
     def _fail(self, event: Event, error: Exception) -> None:
         """Note an event to be skipped, or raise its error."""
-        # The runner has to ask whether the cluster's release can read a state's format.
-        if isinstance(error, UnknownRelease):
-            raise error
         failed = Failed.of(event, error)
         is_general = is_configuration_error(error) or str(error) == ENDS_TRANSACTION_MESSAGE
         is_outage = isinstance(error, SourceUnavailable) or (

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 import msgspec
 from starlette.responses import Response
 
-from aegis_cluster import errors, versions
+from aegis_cluster import errors
 from aegis_cluster.http.data.shapes import ITEMS_MAX, Problem
 from aegis_cluster.http.guards import lift_time_limit
 from aegis_cluster.http.responses import JSON_TYPE, Refusal, path_parameter, why_not_json
@@ -143,9 +143,7 @@ class HttpCall(NamedTuple):
         is_new = True
         with suppress(errors.TopicNotFound):
             is_new = ":" in (await self.topic()).token
-        if is_new and versions.supports_feature(
-            versions.SORTED_BODIES, self.engine.cluster.metadata.release
-        ):
+        if is_new:
             with suppress(ValueError, RecursionError):  # such as several values
                 return msgspec.json.encode(_AS_WRITTEN.decode(body), order="sorted")
         return body

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
@@ -38,7 +37,6 @@ from aegis_cluster.schemas.records import attached, references_from_json, refere
 from aegis_cluster.schemas.registry import GLOBAL
 from aegis_cluster.schemas.store import SchemaStore
 from aegis_cluster.security.acl.model import Kind, Operation
-from aegis_cluster.versions import SCHEMA_CONTEXTS, supports_feature
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -301,23 +299,12 @@ class SchemaRoutes:
         if posted.id is not None:
             # Choosing an id needs a permission on the cluster, since all subjects share the ids.
             request_access(request).require(IMPORT)
-            posted = replace(posted, may_share_id=await self._may_share(posted.id, subject))
         register = _visibility(request).checking_references(decisions.register)
         version = await self._examiner.run(
             lambda ask: self._change(request, register, ask, subject, posted)
         )
         # Clients keep a schema that stands here, also if they need it in another form.
         return {"id": version.id, "version": version.number}
-
-    async def _may_share(self, schema_id: int, subject: str) -> bool:
-        """Whether the cluster's format lets contexts use one id for different schemas. A single
-        node upgrades its format for that, but only if another context has the id.
-        """
-        registry = await self._current()
-        cluster = self._session.cluster
-        if any(user.context != context_of(subject) for user in registry.users_of(schema_id)):
-            return await cluster.supports_feature(SCHEMA_CONTEXTS, self._deadline())
-        return supports_feature(SCHEMA_CONTEXTS, cluster.metadata.release)
 
     async def _delete_subject(self, request: Request) -> Any:
         permanent = flag(request, "permanent")

@@ -16,7 +16,7 @@ from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.client.admin import moves
 from aegis_cluster.client.admin.status import disk_of, last_backup, node_json
 from aegis_cluster.client.connection.metadata import OneNodeRoutes
-from aegis_cluster.errors import AegisError, UnsupportedVersion
+from aegis_cluster.errors import AegisError
 from aegis_cluster.http.access import SEE_NODES, request_access
 from aegis_cluster.http.ui import shapes
 from aegis_cluster.http.ui.parameters import visibility
@@ -123,10 +123,7 @@ async def work(watch: ClusterMonitor, call: HttpCall) -> shapes.Work:
 
 
 async def _moves(watch: ClusterMonitor) -> Moves:
-    try:
-        return await moves.ask(watch.engine.cluster, AskMoves(), watch.engine.deadline(SNAPSHOT_S))
-    except UnsupportedVersion:  # nothing can move before the upgrade is complete
-        return Moves([], [], 0, 0, is_rebalancing=False, rate=0)
+    return await moves.ask(watch.engine.cluster, AskMoves(), watch.engine.deadline(SNAPSHOT_S))
 
 
 async def _backups(watch: ClusterMonitor) -> list[shapes.Backup] | None:

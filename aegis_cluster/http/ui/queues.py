@@ -158,17 +158,16 @@ async def running(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Running
     text = filter_text(call)
     request = DescribeSubscription(*calls.key, running=RUNNING_LISTED_MAX)
     state = await calls.ask(request, call.engine.deadline(None))
-    if state.running is None:
-        return queue_shapes.RunningJobs(0, [], "Nodes before release 0.4 do not list running jobs.")
+    running = state.running or ()
     clients = {consumer.name: consumer.client for consumer in state.consumers}
     jobs = [
         queue_shapes.RunningJob(
             job.partition, job.offset, clients.get(job.consumer), job.deliveries, job.for_ms
         )
-        for job in state.running
+        for job in running
         if text in f"{job.partition}/{job.offset} {clients.get(job.consumer, '')}".casefold()
     ]
-    is_cut = len(state.running) == RUNNING_LISTED_MAX
+    is_cut = len(running) == RUNNING_LISTED_MAX
     unknown = f"Only the oldest {RUNNING_LISTED_MAX:,} jobs are listed." if is_cut else None
     return queue_shapes.RunningJobs(len(jobs), page(call, jobs), unknown)
 

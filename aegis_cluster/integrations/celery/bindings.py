@@ -114,7 +114,6 @@ class Bindings:
     async def set_highest(self, queue: str, highest: int) -> None:
         await self.all()
         if self.highest(queue) != highest:
-            # To release 0.5, this removes a binding that does not exist.
             await self._write("Prioritized", [Binding("", "priority", str(highest), queue)])
 
     async def _write(self, change: str, bindings: Sequence[Binding]) -> None:

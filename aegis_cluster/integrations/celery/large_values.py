@@ -10,7 +10,6 @@ import hashlib
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.tasks.values import Values
 from aegis_cluster.errors import MessageTooLarge
@@ -65,7 +64,7 @@ class LargeValues:
         keeps_final: bool = False,
     ) -> None:
         """Store a value, in chunks if necessary. Raises `MessageTooLarge`."""
-        if len(data) > TASK_VALUE_BYTES_MAX and await self.can_split():
+        if len(data) > TASK_VALUE_BYTES_MAX:
             data = await self.split(id, data, ttl)
         await self.plain.store(
             id, data, ttl=ttl, is_final=is_final, is_sealed=is_sealed, keeps_final=keeps_final
@@ -103,13 +102,6 @@ class LargeValues:
         await self.discard(stored or b"")
 
     # ---- chunks
-
-    async def can_split(self) -> bool:
-        """Whether all programs are known to read references."""
-        cluster = self._session.cluster
-        if not versions.supports_feature(versions.CELERY_CHUNKS, cluster.metadata.release):
-            await cluster.refresh([], self._session.deadline(None))
-        return versions.supports_feature(versions.CELERY_CHUNKS, cluster.metadata.release)
 
     async def split(self, id: str, data: bytes, ttl_s: int | None) -> bytes:
         """Store chunks, and return their reference. Raises `MessageTooLarge`."""

@@ -98,37 +98,23 @@ class TopicQueue:
         options: dict[str, Any] = {"headers": headers, "timeout": timeout}
         if (due := _due_of(envelope)) is not None:
             headers[SENT_HEADER] = str(now_ms())
-            if not await self._has_priorities():
-                options["at"] = due
-            elif await self._has_backlog():
+            if await self._has_backlog():
                 headers[IN_LINE_HEADER] = "1"
             else:
                 options |= {"at": due, "key": DUE_KEY}
                 priority = "high"
         try:
             await self._store(body, priority, options)
-        except MessageTooLarge as error:
-            if await self._large.can_split():
-                ttl_s = BODY_KEPT_S + (0 if due is None else (to_ms(due) - now_ms()) // 1000)
-                reference = await self._large.split(uuid.uuid4().hex, body, ttl_s)
-                await self._store(reference, priority, options)
-            elif priority == "normal":
-                raise
-            else:  # Celery drops a task whose retry is refused
-                await self._store(body, "normal", options)
-                log.warning("The task %s loses its priority. %s", envelope.headers.get("id"), error)
+        except MessageTooLarge:
+            ttl_s = BODY_KEPT_S + (0 if due is None else (to_ms(due) - now_ms()) // 1000)
+            reference = await self._large.split(uuid.uuid4().hex, body, ttl_s)
+            await self._store(reference, priority, options)
 
     async def _store(self, body: bytes, priority: Priority, options: dict[str, Any]) -> None:
         if priority == "normal":  # a plain message is cheaper, since nothing is kept of it
             await self._engine.publish(self.topic, body, **options)
         else:
             await self._engine.enqueue(self.topic, body, priority=priority, **options)
-
-    async def _has_priorities(self) -> bool:
-        from aegis_cluster.client.tasks.calls import has_tasks
-
-        # Priorities need a cluster that has completed its upgrade to a release with task states.
-        return await has_tasks(self._engine.cluster, self._engine.deadline(None))
 
     async def _has_backlog(self) -> bool:
         try:

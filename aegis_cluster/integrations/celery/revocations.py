@@ -15,7 +15,7 @@ from kombu.utils import json
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.message import now_ms
-from aegis_cluster.errors import Forbidden, UnsupportedVersion
+from aegis_cluster.errors import Forbidden
 from aegis_cluster.integrations.celery.results import Results
 from aegis_cluster.integrations.topics import topic_exists
 
@@ -42,14 +42,14 @@ class Revocations:
             await map_concurrently(
                 lambda task_id: self._times.set(task_id, stamp, KEPT_S), _revoked_by(command)
             )
-        except (Forbidden, UnsupportedVersion) as error:
+        except Forbidden as error:
             log.warning(
                 "Only running workers learn of this revocation, and may forget it. %s", error
             )
 
     async def covers(self, task_id: str, sent_ms: int) -> bool:
         """Whether a task was revoked after it was sent. A later task may reuse its ID."""
-        with suppress(Forbidden, UnsupportedVersion):
+        with suppress(Forbidden):
             if await topic_exists(self._engine, self._times.topic):
                 (stamp,) = await self._times.get_many([task_id])
                 return stamp is not None and int(stamp) >= sent_ms

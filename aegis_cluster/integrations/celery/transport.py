@@ -128,9 +128,6 @@ class Transport(base.Transport):
             self._wakeup = WakeupSocketpair()
         return self._wakeup
 
-    bell = wakeup
-    """The name of `wakeup` in release 0.5."""
-
     def drain_events(self, connection: object, timeout: float | None = None) -> None:
         """Deliver one message. Raises `TimeoutError`, which is `socket.timeout`."""
         until = None if timeout is None else time.monotonic() + timeout

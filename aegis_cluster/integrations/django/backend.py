@@ -1,7 +1,6 @@
 """The backend of `django.tasks`: enqueues and cancels tasks, and looks up their results.
 
-A cluster stores the states of tasks once it is *finalized* at release 0.5, which ends the option to
-roll back. Until then, tasks are plain messages with their results in the *legacy store*.
+Tasks that release 0.4 has enqueued are plain messages, with their results in the *legacy store*.
 `portal_and_engine` returns the async engine behind a blocking one, and the portal that runs
 coroutines on its loop.
 """
@@ -32,20 +31,17 @@ from django.tasks.signals import task_enqueued, task_finished
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
-from aegis_cluster import versions
 from aegis_cluster.background.scheduling.schedule import Schedule
 from aegis_cluster.background.worker import Worker
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.options import check_names, duration, invalid_option
-from aegis_cluster.client.portal import result_of
 from aegis_cluster.client.session import ACTIVE_SANDBOXES
 from aegis_cluster.client.subscriptions.descriptions import RULE_OF
 from aegis_cluster.client.subscriptions.providing import ensure_queue
-from aegis_cluster.client.tasks.calls import has_tasks
 from aegis_cluster.client.tasks.planned import PlannedTask
 from aegis_cluster.errors import AegisError, ConfigError, UnsupportedVersion
-from aegis_cluster.integrations.django.legacy.store import TaskStore, id_for, is_legacy, new_id
+from aegis_cluster.integrations.django.legacy.store import TaskStore, id_for, is_legacy
 from aegis_cluster.integrations.django.options import OwnOptions, options_of
 from aegis_cluster.integrations.django.outbox import Outbox
 from aegis_cluster.integrations.django.record import TaskRecord, record_of
@@ -159,16 +155,13 @@ class TaskBackend(BaseTaskBackend):
             allowed = f"{RESULT_TTL.allowed}, or None to store no results"
             raise invalid_option("result_ttl", given, allowed) from error
 
-    def schedules(self, *, as_tasks: bool = True) -> list[Schedule]:
-        """Return the periodic tasks of the settings. Raises `ConfigError`.
-
-        as_tasks: otherwise their ticks are plain messages, as before `finalize`.
-        """
+    def schedules(self) -> list[Schedule]:
+        """Return the periodic tasks of the settings. Raises `ConfigError`."""
         given = self.options.get("schedules", {})
         entries = []
         for name, entry in arguments.instance(given, dict, "schedules", "give a dict").items():
             try:
-                entries.append(self._schedule(name, as_tasks, **entry))
+                entries.append(self._schedule(name, **entry))
             except (AegisError, InvalidTask, TypeError) as error:
                 raise ConfigError(f"The schedule {name!r} is not valid: {error}") from error
         return entries
@@ -176,7 +169,6 @@ class TaskBackend(BaseTaskBackend):
     def _schedule(
         self,
         name: str,
-        as_task: bool,
         /,
         task: str,
         args: Any = (),
@@ -189,7 +181,7 @@ class TaskBackend(BaseTaskBackend):
             call["priority"] = found.priority
         if "cron" in when:
             when.setdefault("timezone", settings.TIME_ZONE or "UTC")
-        options: dict[str, Any] = {"priority": "normal"} if as_task else {}
+        options: dict[str, Any] = {"priority": "normal"}
         task_options = options_of(found)
         if (key := task_options.key_of(found, args, kwargs or {})) is not None:
             options["key"] = key
@@ -241,23 +233,19 @@ class TaskBackend(BaseTaskBackend):
         if (outbox := self.outbox) is not None and outbox.is_in_transaction:
             return self._enqueue_at_commit(outbox, task, record, terms)
         topic = self.topic_of(record.queue)
-        if terms or task_options.give_up_on or self.can_store_tasks():
-            name = secrets.token_urlsafe(ID_BYTES)
-            record.id = id_for(f"{topic}:{name}")  # see `_outcome`
-            handle = self.engine.enqueue(
-                topic,
-                msgspec.to_builtins(record),
-                id=name,
-                at=run_after,
-                headers={FUNCTION_HEADER: record.task},
-                **terms,
-            )
-            record.id = handle.id
-            if task_options.unique and not handle.is_new:
-                return self.result_of(self.load(handle.id) or record)
-        else:
-            record.id = new_id(run_after)
-            self.with_legacy_store(TaskStore.enqueue, record)
+        name = secrets.token_urlsafe(ID_BYTES)
+        record.id = id_for(f"{topic}:{name}")  # see `_outcome`
+        handle = self.engine.enqueue(
+            topic,
+            msgspec.to_builtins(record),
+            id=name,
+            at=run_after,
+            headers={FUNCTION_HEADER: record.task},
+            **terms,
+        )
+        record.id = handle.id
+        if task_options.unique and not handle.is_new:
+            return self.result_of(self.load(handle.id) or record)
         result = self.result_of(record, task)
         task_enqueued.send(type(self), task_result=result)
         return result
@@ -375,16 +363,8 @@ class TaskBackend(BaseTaskBackend):
 
     def queue_options(self, queue: str) -> dict[str, Any]:
         """Return all options of a queue's worker, with the topic for its dead letters."""
-        options = self.worker_options(queue) | {"dead_letter": f"{self.prefix}.{DEAD}"}
-        return options | ({"result_ttl": self.result_ttl} if self.can_store_tasks() else {})
-
-    def can_store_tasks(self) -> bool:
-        """Whether the cluster is finalized at a release that has them. Asking does not finalize a
-        single node, so that an unchanged project keeps its way back."""
-        portal, engine = portal_and_engine(self.engine)
-        return versions.supports_feature(
-            versions.TASKS, engine.cluster.metadata.release
-        ) or portal.run(result_of(lambda: has_tasks(engine.cluster, engine.deadline(None))))
+        own = {"dead_letter": f"{self.prefix}.{DEAD}", "result_ttl": self.result_ttl}
+        return self.worker_options(queue) | own
 
     def load(self, task_id: str) -> TaskRecord | None:
         """Return None for a task that is unknown, or whose result has expired."""

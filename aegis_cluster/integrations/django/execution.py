@@ -4,7 +4,7 @@ The rule it protects: `task_finished` is sent after the outcome is stored. An at
 or was interrupted cannot do that, so a worker of the dead letters does.
 
 A `TaskRecord` is a task's call with its state. Messages without a task id go to `LegacyAttempts`:
-they are from release 0.4, or from a cluster whose upgrade to 0.5 was not finalized yet.
+release 0.4 has enqueued them.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from aegis_cluster.client.subscriptions.failures import class_of, texts_of
 from aegis_cluster.client.subscriptions.handlers import Interrupted
 from aegis_cluster.client.subscriptions.postponing import Postpone
 from aegis_cluster.client.subscriptions.runner import TimeLimitExceeded
-from aegis_cluster.errors import ConfigError, Forbidden, LockLost
+from aegis_cluster.errors import ConfigError, LockLost
 from aegis_cluster.integrations.django.backend import DEAD, QUEUE, TaskBackend, as_json
 from aegis_cluster.integrations.django.calling import (
     UNSTORABLE,
@@ -63,8 +63,6 @@ class Executor:
 
     def __init__(self, backend: TaskBackend) -> None:
         self._backend = backend
-        self._without_ttl: set[str] = set()
-        """The topics whose queues were opened before the upgrade let them store `result_ttl`."""
 
     def jobs(self, queues: Sequence[str]) -> list[Runnable]:
         """Create the topics, and return what serves these queues; by default all."""
@@ -74,9 +72,6 @@ class Executor:
         if not (queues := sorted(set(queues) or backend.queues)):
             raise ConfigError("QUEUES is empty, which allows any name. Name each with --queue.")
         dead, *topics = map(backend.topic_of, (DEAD, *queues))
-        has_tasks = backend.can_store_tasks()
-        if not has_tasks:
-            self._without_ttl = {*topics}
         # With a test's in-process broker (a sandbox), every commit sends its tasks.
         outbox = None if ACTIVE_SANDBOXES else backend.outbox
         return [
@@ -85,11 +80,7 @@ class Executor:
                 for queue, topic in zip(queues, topics, strict=True)
             ),
             Worker(dead, QUEUE, self.report_dead_letter, lost="skip"),
-            *(
-                schedule
-                for schedule in backend.schedules(as_tasks=has_tasks)
-                if schedule.topic in topics
-            ),
+            *(schedule for schedule in backend.schedules() if schedule.topic in topics),
             *(() if outbox is None else (outbox.send_leftovers,)),
         ]
 
@@ -105,8 +96,6 @@ class Executor:
         if job.task_id is None:
             LegacyAttempts(self._backend, job.topic).run(job)
             return
-        if job.topic in self._without_ttl:
-            self._store_result_ttl(job.topic)
         record = self._begun(job)
         final_errors: tuple[type[BaseException], ...] = ()
         try:
@@ -124,14 +113,6 @@ class Executor:
             raise
         if not is_late():
             self._succeed(job, record, value)
-
-    def _store_result_ttl(self, topic: str) -> None:
-        queue = self._backend.engine.persistent_subscription(topic, QUEUE)
-        try:
-            queue.update(result_ttl=self._backend.result_ttl)
-        except Forbidden as error:
-            log.warning("The queue of %s keeps its own result_ttl. %s", topic, error)
-        self._without_ttl.discard(topic)
 
     def _begun(self, job: Any) -> TaskRecord:
         """Return the record of a task whose attempt begins now."""

@@ -6,12 +6,11 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.client.admin import moves
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import NodeId
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
-from aegis_cluster.kafka.leaders import METADATA_TIMEOUT_S, LeaderCache
+from aegis_cluster.kafka.leaders import METADATA_TIMEOUT_S
 from aegis_cluster.kafka.messages.moves import (
     AlterPartitionReassignmentsRequest,
     AlterPartitionReassignmentsResponse,
@@ -113,15 +112,11 @@ async def list_reassignments(
     wanted = {
         (row.name, number) for row in request.topics or () for number in row.partition_indexes
     }
-    running: list[wire.MoveRow] = []
     access = access_of(gateway, caller, request)
     try:
         access.require(Kind.CLUSTER)
-        if await _may_move(gateway):
-            deadline = deadline_of(gateway, request.timeout_ms)
-            running = (
-                await moves.ask(gateway.cluster, wire.AskMoves(is_brief=True), deadline)
-            ).moves
+        deadline = deadline_of(gateway, request.timeout_ms)
+        running = (await moves.ask(gateway.cluster, wire.AskMoves(is_brief=True), deadline)).moves
     except (AegisError, Refusal) as error:
         return ListPartitionReassignmentsResponse(0, *refusal_of(error))
     topics = defaultdict(list)
@@ -141,11 +136,6 @@ async def list_reassignments(
     )
 
 
-async def _may_move(gateway: Gateway) -> bool:
-    await gateway.state(LeaderCache).topics([])  # loads the release
-    return versions.supports_feature(versions.MOVES, gateway.cluster.metadata.release)
-
-
 async def throttle(gateway: Gateway, configs: Mapping[str, str | None], *, dry: bool) -> None:
     """Set the cluster's limit for moves from some of `THROTTLES`. None deletes a config."""
     rates = [configs[name] for name in RATES if name in configs]
@@ -154,7 +144,7 @@ async def throttle(gateway: Gateway, configs: Mapping[str, str | None], *, dry: 
         raise Refusal(
             ErrorCode.INVALID_CONFIG, "The throttle is not a number. Give it in bytes per second."
         )
-    if rates and not dry and (numbers or await _may_move(gateway)):
+    if rates and not dry:
         rate = min(max(1, min(map(int, numbers))), NUMBER_MAX) if numbers else 0
         deadline = gateway.cluster.deadline_in(METADATA_TIMEOUT_S)
         await moves.ask(gateway.cluster, wire.LimitMoves(rate), deadline)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from aegis_cluster import limits, versions
+from aegis_cluster import limits
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.errors import ConfigError, InvalidTopic
 from aegis_cluster.kafka.admin.config_values import (
@@ -93,14 +93,6 @@ def _setting(declared: TopicOption) -> Setting:
 
 SETTINGS: Final = {declared.kafka_name: _setting(declared) for declared in STORED_OPTIONS.values()}
 _LAGS: Final = (kafka_configs.UNCOMPACTED_MS, kafka_configs.COMPACTION_LAG_MS)
-_NEVER_IGNORED: Final = (
-    AFTER_MS,
-    BEFORE_MS,
-    DIFFERENCE_MS,
-    RECORD_BYTES,
-    kafka_configs.TIMESTAMP_TYPE,
-    kafka_configs.UNCOMPACTED_MS,
-)
 """Configs that are refused, not ignored, by a cluster that cannot store them."""
 
 
@@ -160,11 +152,9 @@ def set_in(settings: TopicSettings) -> set[str]:
 
 
 def changes_for(
-    topic: str, settings: TopicSettings, configs: Mapping[str, str | None], *, stores: bool
+    topic: str, settings: TopicSettings, configs: Mapping[str, str | None]
 ) -> dict[str, Any]:
     """Return the fields of the settings that these configs set; None sets the default.
-
-    stores: the cluster can store the configs themselves.
 
     Raises `ConfigError`.
     """
@@ -181,13 +171,8 @@ def changes_for(
     }
     if not settings.was_tiered:
         _defer_local_retention(changes, _stored(settings))
-    if stores and texts:
+    if texts:
         changes["kafka_configs"] = _in_chunks(texts)
-    if not stores:
-        for name in _NEVER_IGNORED:
-            if texts.get(name) not in (None, CONFIGS[name].default):
-                # The error asks the operator to complete (finalize) the upgrade.
-                raise ConfigError(str(versions.not_finalized(name, versions.FIRST)))
     after = {name: CONFIGS[name].default for name in _LAGS} | _stored(settings)
     after |= {name: text or CONFIGS[name].default for name, text in texts.items()}
     if texts.keys() & _LAGS and int(after[_LAGS[0]]) > int(after[_LAGS[1]]):
@@ -200,7 +185,7 @@ def changes_for(
 
 
 def _defer_local_retention(changes: dict[str, Any], stored: Mapping[str, str]) -> None:
-    """Keep only the texts until remote storage is first turned on, as the releases up to 0.6 do."""
+    """Keep only the texts until remote storage is first turned on."""
     for name in _LOCAL:
         setting = SETTINGS[name]
         if changes.get("remote_storage") != "on":
@@ -236,7 +221,6 @@ def _in_chunks(texts: Mapping[str, str | None]) -> dict[str, str | None]:
 
 
 def _chunk_names(name: str) -> dict[int, str]:
-    """Return the names under which a text is stored, by their first positions in it. Clients of
-    release 0.2 refuse all metadata that has a longer chunk."""
+    """Return the names under which a text is stored, by their first positions in it."""
     most = LIST_CHARS_MAX if name.endswith(".throttled.replicas") else TEXT_CHARS_MAX
     return {at: f"{name}+{at}" if at else name for at in range(0, most, TEXT_CHARS_MAX)}

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import limits, versions
+from aegis_cluster import limits
 from aegis_cluster.client.connection.coordinators import internal_topic
 from aegis_cluster.errors import AegisError, ConfigError, NotEnoughReplicas, TopicExists
 from aegis_cluster.ids import GROUPS_TOPIC, SCHEMAS_TOPIC
@@ -35,7 +35,6 @@ from aegis_cluster.wire.descriptions import settings_with
 from aegis_cluster.wire.topic_rules import (
     check_schemas_topic,
     check_topic_name,
-    check_underscores,
     no_remote_storage_error,
 )
 
@@ -67,19 +66,11 @@ def checked_changes(
     gateway: Gateway, topic: str, settings: TopicSettings, configs: Mapping[str, str | None]
 ) -> dict[str, Any]:
     """Return `changes_for`, as far as this cluster can store and apply them."""
-    changes = changes_for(topic, settings, configs, stores=stores_configs(gateway))
+    changes = changes_for(topic, settings, configs)
     turns_on = changes.get("remote_storage") == "on" and not settings.is_tiered
     if turns_on and not gateway.settings.has_remote_storage:
         raise ConfigError(str(no_remote_storage_error(topic)))
     return changes
-
-
-def stores_configs(gateway: Gateway) -> bool:
-    """Whether all releases that may run can store configs.
-
-    Those without effect are no reason to end an upgrade's rollback period, or to refuse a topic.
-    """
-    return versions.supports_feature(versions.KAFKA_CONFIGS, gateway.cluster.metadata.release)
 
 
 async def auto_create(gateway: Gateway, access: Access, names: Sequence[str]) -> None:
@@ -152,8 +143,6 @@ async def _create(
     check_topic_name(name)
     if topics.find(name) is not None:
         raise TopicExists(f"Topic {name!r} exists already.", topic=name)
-    # Refuses a leading `__` while a node of release 0.1 may take the topic for an internal one.
-    check_underscores(name, cluster.metadata.release)
     partitions, replicas = _counts(asked, gateway.settings.partitions)
     configs = {config.name: config.value for config in asked.configs}
     if None in configs.values():

@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import NodeId
@@ -34,12 +33,9 @@ from aegis_cluster.kafka.groups.classic import ClassicGroup
 from aegis_cluster.kafka.groups.consumer import ConsumerGroup
 from aegis_cluster.kafka.groups.protocol import CONSUMER, SHARE, GroupBase
 from aegis_cluster.kafka.groups.share import ShareGroup
-from aegis_cluster.kafka.release import can_store
 from aegis_cluster.limits import (
-    GROUP_NAME_CHARS_MAX,
     KAFKA_GROUP_BYTES_MAX,
     KAFKA_GROUP_PACKED_BYTES_MAX,
-    KAFKA_GROUP_PLAIN_BYTES_MAX,
     KAFKA_GROUPS_MAX,
     KIB,
 )
@@ -78,7 +74,6 @@ class GroupHosts:
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._hosts: dict[str, GroupHost] = {}
-        self._has_warned = False
 
     def count(self) -> int:
         return len(self._hosts)
@@ -96,7 +91,6 @@ class GroupHosts:
         is_fenced_later: the coordinator checks what is done with the answer, so that it need not
             confirm it.
         """
-        await self.check_release(name)
         host = self._hosts.get(name)
         if host is None:
             if len(self._hosts) >= KAFKA_GROUPS_MAX:
@@ -110,23 +104,6 @@ class GroupHosts:
         if isinstance(outcome, Refusal):
             raise outcome
         return outcome
-
-    async def check_release(self, name: str) -> None:
-        """Raise `Refusal` while a node may run a release that cannot read what a group stores."""
-        cluster = self._gateway.cluster
-        is_long = len(name) > GROUP_NAME_CHARS_MAX
-        needed = versions.LONG_NAMES if is_long else versions.KAFKA_GROUPS
-        try:
-            if await can_store(cluster, needed, cluster.now() + COORDINATOR_TIMEOUT_S):
-                return
-        except AegisError as error:
-            raise Refusal(ErrorCode.NOT_COORDINATOR, str(error)) from error
-        which = " with such long names" if is_long else ""
-        why = f"Kafka's groups{which} need a finalized cluster. Run `aegis cluster finalize`."
-        if not self._has_warned:
-            self._has_warned = True
-            _log.warning(why)
-        raise Refusal(ErrorCode.UNSUPPORTED_VERSION, why)
 
     async def _run(self, host: GroupHost) -> None:
         try:
@@ -276,22 +253,14 @@ class GroupHost:
         self._exists = True
         return MembersChange(heading, put, dropped)
 
-    async def _pack(self, change: MembersChange) -> list[bytes]:
+    def _pack(self, change: MembersChange) -> list[bytes]:
         """Return a large change as a compressed message frame, or nothing. Raises `Refusal`."""
-        cluster = self._gateway.cluster
         stored = self._stored
         dropped = sum(len(name.encode()) for name in change.dropped)
         size = dropped + sum(size for _, size in stored.values())
-        can_pack = versions.supports_feature(versions.LARGE_GROUPS, cluster.metadata.release)
-        if size > KAFKA_GROUP_PLAIN_BYTES_MAX and not can_pack:
-            if not await can_store(
-                cluster, versions.LARGE_GROUPS, cluster.now() + COORDINATOR_TIMEOUT_S
-            ):
-                raise _too_large(KAFKA_GROUP_PLAIN_BYTES_MAX, " before `aegis cluster finalize`")
-            can_pack = True
         if change.put and size > KAFKA_GROUP_BYTES_MAX:
             raise _too_large(KAFKA_GROUP_BYTES_MAX)
-        if not can_pack or dropped + sum(stored[row.name][1] for row in change.put) < PACKS_FROM:
+        if dropped + sum(stored[row.name][1] for row in change.put) < PACKS_FROM:
             return []
         packed = change.packed()
         if len(packed) > KAFKA_GROUP_PACKED_BYTES_MAX:
@@ -300,7 +269,7 @@ class GroupHost:
 
     async def _keep(self, change: MembersChange | None, causes: list[_HostRequest]) -> None:
         try:
-            parts = [] if change is None else await self._pack(change)
+            parts = [] if change is None else self._pack(change)
         except Refusal as refusal:
             for cause in causes:
                 self._answer(cause.answer, refusal)

@@ -247,7 +247,6 @@ async def _admit(
     if sender.name or sender.epoch >= 0:
         # The coordinator checks the commit itself, so the host need not confirm its role first.
         return await hosts.ask(group, check, is_fenced_later=True)
-    await hosts.check_release(group)
     return commit, set()
 
 
@@ -339,7 +338,6 @@ async def offset_delete(
 async def _delete(gateway: Gateway, group: str, partitions: list[TopicPartition]) -> Codes:
     """Delete offsets, except in topics that a member reads."""
     check_name(group)
-    await gateway.state(GroupHosts).check_release(group)
     cluster = gateway.cluster
     stored = await ask_coordinator(
         cluster, AskMembers(group), cluster.now() + COORDINATOR_TIMEOUT_S

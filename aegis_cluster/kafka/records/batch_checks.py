@@ -11,7 +11,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster import limits, versions
+from aegis_cluster import limits
 from aegis_cluster.errors import CorruptRecord, InvalidBatch, MessageTooLarge
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.wire.batch import body_of, check_client_batch, with_header
@@ -71,18 +71,17 @@ class BadRecords(Refusal):
         self.reasons = reasons
 
 
-def check(batch: WireBuffer, rules: WriteRules, version: int, release: int) -> Checked:
+def check(batch: WireBuffer, rules: WriteRules, version: int) -> Checked:
     """Return the batch to store. Raises `InvalidBatch`, `MessageTooLarge`, `Refusal`.
 
     version: of the request.
-    release: the latest one to which the cluster has completed its upgrade.
     """
     if len(batch) > rules.batch_bytes_max:
         raise MessageTooLarge(
             f"A batch has {len(batch)} bytes; max.message.bytes of its topic allows"
             f" {rules.batch_bytes_max}."
         )
-    batch, header = _with_checked_header(batch, release)
+    batch, header = _with_checked_header(batch)
     if header.codec == CODEC_OF_NAME["zstd"] and version < _FIRST_WITH_ZSTD:
         why = f"zstd needs version {_FIRST_WITH_ZSTD} of the request."
         raise Refusal(ErrorCode.UNSUPPORTED_COMPRESSION_TYPE, why)
@@ -107,12 +106,11 @@ def check(batch: WireBuffer, rules: WriteRules, version: int, release: int) -> C
     return Checked(batch, header, BATCH_HEADER_BYTES + len(body))
 
 
-def _with_checked_header(batch: WireBuffer, release: int) -> tuple[WireBuffer, BatchHeader]:
+def _with_checked_header(batch: WireBuffer) -> tuple[WireBuffer, BatchHeader]:
     if len(batch) < BATCH_HEADER_BYTES:
         raise InvalidBatch(f"{len(batch)} bytes are too short for a batch.")
     header = batch_header(batch)
-    is_large = versions.supports_feature(versions.LARGE_BATCHES, release)
-    most = limits.KAFKA_BATCH_RECORDS_MAX if is_large else limits.BATCH_RECORDS_MAX
+    most = limits.KAFKA_BATCH_RECORDS_MAX
     plain = header
     if header.attributes & ~_ATTRIBUTES:  # Kafka ignores or clears the others
         plain = plain._replace(attributes=header.attributes & _ATTRIBUTES)

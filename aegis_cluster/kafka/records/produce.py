@@ -212,7 +212,6 @@ class ProduceWriter:
     def _check(self, write: Write, routes: Sequence[Route | AegisError]) -> bool:
         """Check further batches, until other connections have to go first. Returns whether all are
         checked."""
-        release = self._gateway.cluster.metadata.release
         access = self._access = self._access or self._acl_rules.of(self._peer, ProduceRequest)
         checks_acls = access.acls_apply
         if checks_acls and not write.routes:
@@ -236,7 +235,7 @@ class ProduceWriter:
                 continue
             rules = self._rules.of(route.topic)
             try:
-                item.batch, item.header, unpacked = check(item.batch, rules, write.version, release)
+                item.batch, item.header, unpacked = check(item.batch, rules, write.version)
                 item.is_stamped = rules.stamps
                 self._checked_bytes += unpacked
             except (AegisError, Refusal) as error:

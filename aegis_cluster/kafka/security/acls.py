@@ -12,12 +12,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from msgspec.structs import astuple
 
-from aegis_cluster import versions
 from aegis_cluster.client.admin.acls import change_rules
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.messages import security as messages
-from aegis_cluster.kafka.release import can_store
 from aegis_cluster.kafka.security.access import OPERATIONS, access_of
 from aegis_cluster.security.acl.model import ANY, Effect, Kind, Pattern, Rule, check_rule
 
@@ -137,9 +135,6 @@ async def _present_rules(gateway: Gateway, access: Access) -> list[Rule]:
     access.require(Kind.CLUSTER)
     cluster = gateway.cluster
     cache = access.rules.copy
-    if not await can_store(cluster, versions.ACLS, cluster.deadline_in(ANSWER_S)):
-        why = str(versions.not_finalized("ACLs", cluster.metadata.release))
-        raise Refusal(ErrorCode.SECURITY_DISABLED, why)
     await cache.refresh(cluster.deadline_in(ANSWER_S))
     return [rule for rule in cache.acls.rules if rule.kind in _NUMBERS]
 

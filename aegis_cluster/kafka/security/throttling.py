@@ -17,7 +17,6 @@ from collections.abc import Callable, Sized
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.gateway import CloseConnection
 from aegis_cluster.kafka.memory_pool import MemoryPool
@@ -88,12 +87,11 @@ class GatewayThrottle:
             with contextlib.suppress(AegisError):
                 if not cluster.metadata.nodes:
                     await cluster.refresh([], cluster.now() + FOLLOW_S)
-                if versions.supports_feature(versions.QUOTAS, cluster.metadata.release):
-                    reply = await cluster.ask_any(AskQuotas(self._index), cluster.now() + FOLLOW_S)
-                    if reply.quotas is not None and reply.index >= (self._index or 0):
-                        self._index = reply.index
-                        self.quotas = {q.entity: q for q in reply.quotas}
-                        self.pacer.keep_only(partial(is_budget_current, self.quotas))
+                reply = await cluster.ask_any(AskQuotas(self._index), cluster.now() + FOLLOW_S)
+                if reply.quotas is not None and reply.index >= (self._index or 0):
+                    self._index = reply.index
+                    self.quotas = {q.entity: q for q in reply.quotas}
+                    self.pacer.keep_only(partial(is_budget_current, self.quotas))
             self.pacer.tick(self.now_ms)
             await asyncio.sleep(FOLLOW_S)
 

@@ -9,12 +9,10 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.messages import security as messages
-from aegis_cluster.kafka.release import can_store
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.logins import passwords
 from aegis_cluster.security.acl.model import Kind
@@ -133,10 +131,6 @@ async def _store(gateway: Gateway, user: User) -> None:
     if not user.credentials:
         await cluster.remove_user(user.name, deadline)
         return
-    is_short = any(len(kept.salt) < passwords.SALT_BYTES for kept in user.credentials)
-    # Older releases refuse short salts, so the upgrade has to be complete (finalized).
-    if is_short and not await can_store(cluster, versions.SHORT_SALTS, deadline):
-        raise versions.not_finalized("Salts of less than 16 bytes", cluster.metadata.release)
     await cluster.set_user(user, deadline, replace=True)
 
 

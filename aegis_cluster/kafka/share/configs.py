@@ -30,7 +30,7 @@ VALUE_CHARS_MAX: Final = 64
 
 async def described(gateway: Gateway, group: str) -> list[DescribeConfigsResourceResult]:
     """Return a group's configs. Raises `AegisError`, `Refusal`."""
-    await queues.check_group(gateway, group)
+    queues.check_group(group)
     group_configs = await queues.configs_of(gateway, group)
     # Kafka has no config for keeping rejected records, so it is listed only if it is set.
     return [
@@ -50,7 +50,7 @@ async def alter(
 ) -> None:
     """Set configs, or remove them with None. Raises `AegisError`, `Refusal`."""
     changes = {name: _checked(name, text) for name, text in values.items()}
-    await queues.check_group(gateway, group)
+    queues.check_group(group)
     if dry:
         return
     before = await queues.configs_of(gateway, group)

@@ -103,7 +103,7 @@ async def _names_in(
     if not (group and member and fits(member)):
         raise Refusal(ErrorCode.INVALID_REQUEST, "The request lacks a valid group or member.")
     try:
-        await check_group(gateway, group)
+        check_group(group)
     except AegisError as error:
         raise Refusal(ErrorCode.SHARE_SESSION_NOT_FOUND, str(error)) from error
     return group, member

@@ -52,7 +52,7 @@ async def heartbeat(
         for name in request.subscribed_topic_names or ():
             access.require(Kind.TOPIC, name)
         _check(request)
-        await check_group(gateway, request.group_id)
+        check_group(request.group_id)
         await topics.renew(gateway.cluster.now() + COORDINATOR_TIMEOUT_S, now=joins)
         return await gateway.state(GroupHosts).ask(request.group_id, beat)
     except (Refusal, AegisError) as error:

@@ -94,7 +94,7 @@ async def _described(
     group = asked.group_id
     access.require(Kind.GROUP, group)
     refused = access.refused(Kind.TOPIC, (row.topic_name for row in asked.topics or ()))
-    await queues.check_group(gateway, group)
+    queues.check_group(group)
     group_topics = set(await queues.topics_of(gateway, group))
     named = group_topics.union(row.topic_name for row in asked.topics or ())
     infos = await _existing(gateway, filter(access.view, named))
@@ -144,7 +144,7 @@ async def alter(
     try:
         access.require(Kind.GROUP, group)
         refused = access.refused(Kind.TOPIC, names)
-        await queues.check_group(gateway, group)
+        queues.check_group(group)
         infos = await _existing(gateway, set(names) - refused)
         for name in infos:
             await queues.check_reset(gateway, access, name, group)
@@ -210,7 +210,7 @@ async def delete(
     try:
         access.require(Kind.GROUP, group)
         refused = access.refused(Kind.TOPIC, names)
-        await queues.check_group(gateway, group)
+        queues.check_group(group)
         group_topics = set((await queues.stored_group(gateway, group))[1])
         await _change_topics(gateway, group)  # refuses a group with members
         infos = await _existing(gateway, set(names) - refused)

@@ -14,7 +14,6 @@ import uuid
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
-from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.read.time_lookup import offsets_at
@@ -23,7 +22,6 @@ from aegis_cluster.errors import SubscriptionNotFound, TopicNotFound, Unavailabl
 from aegis_cluster.kafka.errors import ErrorCode, Refusal
 from aegis_cluster.kafka.groups.host import COORDINATOR_TIMEOUT_S
 from aegis_cluster.kafka.groups.protocol import SHARE
-from aegis_cluster.kafka.release import can_store
 from aegis_cluster.kafka.share.settings import ISOLATION, START, rules_with, start_age_ms
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX
 from aegis_cluster.security.acl.model import Kind, Operation, Permission
@@ -58,19 +56,11 @@ def new_token() -> str:
 # ---- groups
 
 
-async def are_possible(gateway: Gateway) -> bool:
-    cluster = gateway.cluster
-    return await can_store(cluster, versions.SHARE_GROUPS, cluster.now() + COORDINATOR_TIMEOUT_S)
-
-
-async def check_group(gateway: Gateway, group: str) -> None:
+def check_group(group: str) -> None:
     """Raise `Refusal` unless there can be a share group of this name."""
     if not 0 < len(group) <= GROUP_NAME_CHARS_MAX:
         why = f"The id of a share group has 1 to {GROUP_NAME_CHARS_MAX} characters."
         raise Refusal(ErrorCode.INVALID_GROUP_ID, why)
-    if not await are_possible(gateway):
-        why = "Share groups need a finalized cluster. Run `aegis cluster finalize`."
-        raise Refusal(ErrorCode.UNSUPPORTED_VERSION, why)
 
 
 async def configs_of(gateway: Gateway, group: str) -> dict[str, str]:
@@ -198,8 +188,6 @@ async def delete(gateway: Gateway, access: Access, topics: Sequence[str], group:
 
 async def delete_queues_of(gateway: Gateway, access: Access, group: str) -> None:
     """Delete the queues of a group, if it is a share group without members. Raises `Refusal`."""
-    if not versions.supports_feature(versions.SHARE_GROUPS, gateway.cluster.metadata.release):
-        return
     try:
         stored, topics = await stored_group(gateway, group)
     except Refusal:

@@ -11,13 +11,11 @@ import logging
 import uuid
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.errors import AegisError, ProducerFenced
 from aegis_cluster.ids import ProducerId
 from aegis_cluster.kafka.errors import ErrorCode, coordinator_code_of
 from aegis_cluster.kafka.messages.transactions import InitProducerIdRequest, InitProducerIdResponse
-from aegis_cluster.kafka.release import can_store
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.kafka.transactions.steps import TRANSACTION_STEP_S, is_valid_id
 from aegis_cluster.limits import (
@@ -29,7 +27,6 @@ from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire.messages.transactions import BeginProducer, ProducerIdAndEpoch
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
 
 FENCED_SINCE: Final = 4
@@ -60,8 +57,6 @@ async def init_producer_id(
     if not 0 < request.transaction_timeout_ms <= TRANSACTION_TIMEOUT_MS_MAX:
         return _refused(ErrorCode.INVALID_TRANSACTION_TIMEOUT)
     try:
-        if not await _is_finalized(cluster, deadline):
-            return _refused(ErrorCode.UNSUPPORTED_VERSION)
         begun = await ask_coordinator(cluster, _begin(name, caller, request), deadline)
     except ProducerFenced:
         if request.producer_id < 0:  # overtaken, perhaps by its own attempt at another gateway
@@ -83,14 +78,6 @@ def _begin(name: str, caller: Caller, request: InitProducerIdRequest) -> BeginPr
     client = f"{caller.client_id} at {caller.host}"[-GROUP_NAME_CHARS_MAX:]
     # Unlike native producers, Kafka's may keep one epoch over many transactions.
     return BeginProducer(name, timeout_ms, client, token, known, keeps_epoch=True)
-
-
-async def _is_finalized(cluster: ClusterClient, deadline: float) -> bool:
-    """Whether all nodes know producers that keep their epoch."""
-    if await can_store(cluster, versions.KEPT_EPOCHS, deadline):
-        return True
-    _log.warning("Kafka clients can use transactions only after `aegis cluster finalize`.")
-    return False
 
 
 def _refused(code: ErrorCode) -> InitProducerIdResponse:

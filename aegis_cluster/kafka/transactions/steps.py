@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.client.connection.coordinators import ask_coordinator, partition_of_group
 from aegis_cluster.client.publish import transaction_calls
 from aegis_cluster.errors import (
@@ -36,7 +35,6 @@ from aegis_cluster.kafka.messages.transactions import (
     EndTxnResponse,
 )
 from aegis_cluster.kafka.names import fits
-from aegis_cluster.kafka.release import can_store
 from aegis_cluster.kafka.security.access import access_of
 from aegis_cluster.limits import TRANSACTION_PARTICIPANTS_MAX
 from aegis_cluster.security.acl.model import Kind
@@ -143,9 +141,7 @@ async def end_transaction(
     deadline = cluster.now() + TRANSACTION_STEP_S
     try:
         access_of(gateway, caller, request).require(Kind.TRANSACTIONAL_ID, request.transactional_id)
-        is_second = caller.version >= SECOND_PROTOCOL_SINCE
-        # Until the cluster has completed its upgrade, the first protocol is used.
-        if is_second and await can_store(cluster, versions.RAISED_EPOCHS, deadline):
+        if caller.version >= SECOND_PROTOCOL_SINCE:
             return EndTxnResponse(0, ErrorCode.NONE, *await _end_epoch(cluster, request, deadline))
         await _end_latest(cluster, caller, request, deadline)
     except (AegisError, Refusal) as error:

@@ -8,7 +8,7 @@ from typing import Final
 
 from aegis_cluster.basics.topic_roles import is_internal_topic
 from aegis_cluster.client.admin.status_snapshot import OffsetBounds
-from aegis_cluster.limits import OPEN_TRANSACTIONS_PER_PARTITION_MAX, STREAMS_PER_PARTITION_MAX
+from aegis_cluster.limits import OPEN_TRANSACTIONS_PER_PARTITION_MAX
 from aegis_cluster.monitoring.explain.findings import (
     Finding,
     blocking_finding,
@@ -21,11 +21,6 @@ LIMITS: Final = {
         f"{OPEN_TRANSACTIONS_PER_PARTITION_MAX:,} open transactions, which is the limit, so further"
         " ones wait.",
         "`aegis txn list` shows them; end them sooner, or use more partitions.",
-    ),
-    "streams": (
-        f"{STREAMS_PER_PARTITION_MAX:,} event streams, which is the limit, so new ones are"
-        " rejected.",
-        "Run `aegis cluster finalize`; streams are then kept on disk, without a limit.",
     ),
 }
 

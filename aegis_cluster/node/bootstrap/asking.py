@@ -7,8 +7,7 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from aegis_cluster import versions
-from aegis_cluster.errors import AegisError, ConfigError, UnsupportedVersion
+from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.wire.messages.bootstrap import AskBootstrapStatus, BootstrapStatus
 
 if TYPE_CHECKING:
@@ -36,10 +35,6 @@ async def ask_all(
     async def ask(endpoint: str) -> BootstrapStatus | AegisError:
         try:
             return await client.ask(endpoint, AskBootstrapStatus(is_roll_call), until)
-        except UnsupportedVersion as error:
-            hello = client.link(endpoint).hello
-            # A node of an older release runs only with a cluster.
-            return BootstrapStatus(hello.cluster_id, versions.FIRST, [], [], []) if hello else error
         except AegisError as error:
             return error
 

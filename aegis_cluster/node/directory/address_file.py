@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk
 
 ADDRESSES_NAME: Final = "addresses"
-_VERSION: Final = versions.ADDRESSES.since
+_VERSION: Final = versions.ADDRESSES.newest
 
 
 def read_address_book(data: Path) -> AddressBook | None:

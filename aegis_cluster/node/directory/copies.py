@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from aegis_cluster.node.local_cluster.node_files import LocalNode
     from aegis_cluster.node_config import NodeConfig
 
-HOME_VERSION: Final = versions.HOME.since
+HOME_VERSION: Final = versions.HOME.newest
 
 
 class Home(NamedTuple):

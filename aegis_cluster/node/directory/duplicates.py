@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk
 
 DUPLICATE_NAME: Final = "duplicate"
-_VERSION: Final = versions.DUPLICATES.since
+_VERSION: Final = versions.DUPLICATES.newest
 
 
 def is_duplicate(disk: Disk, directory: str, name: str) -> bool:

@@ -33,7 +33,7 @@ def own_incarnation(disk: Disk, directory: str, draw: Callable[[], str]) -> str:
     that a restart during the bootstrap does not look like a lost disk."""
     # This file holds the incarnation until the node has joined a cluster.
     path = f"{directory}/{CANDIDATE_NAME}"
-    version = versions.BOOTSTRAP.since
+    version = versions.BOOTSTRAP.newest
     with suppress(FileNotFoundError, CorruptLog):
         incarnation = read_typed(disk, path, kind=CANDIDATE_NAME, version=version, shape=str)
         disk.sync_dir(directory)  # the last start may have ended before that

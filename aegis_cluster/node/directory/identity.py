@@ -104,7 +104,7 @@ class Identity(NamedTuple):
     incarnation: str
     initial_members: tuple[InitialMember, ...]
     """All initial members, including this node; empty if this node joined a cluster."""
-    release: int = versions.FIRST
+    release: int = versions.FLOOR
     """The release that the cluster is known to have irreversibly upgraded to (finalized)."""
     names: tuple[str, ...] = ()
     """The names of the initial members; releases before 0.5 store none."""
@@ -144,9 +144,9 @@ class _Body(msgspec.Struct, omit_defaults=True):
     node: NodeId
     incarnation: str
     initial_members: list[Any] = msgspec.field(name="founders")
-    """The initial members or, once a later release is finalized, an error for release 0.1."""
+    """The error that release 0.1 shows. In a file that it has written, the initial members."""
     first: tuple[InitialMember, ...] | None = None
-    """The initial members, if `initial_members` holds that message."""
+    """The initial members, if `initial_members` holds that error."""
     release: int = versions.FIRST
     names: tuple[str, ...] = ()
     is_unnumbered: bool = False
@@ -272,16 +272,18 @@ def _require_empty(disk: Disk, directory: str) -> None:
 def write_identity(disk: Disk, directory: str, identity: Identity) -> None:
     """Create the directory and its identity. Both are synced when this returns."""
     make_directory(disk, directory)
+    release = max(identity.release, versions.FLOOR)
     body = _Body(
-        identity.cluster_id, identity.node, identity.incarnation, list(identity.initial_members)
+        cluster=identity.cluster_id,
+        node=identity.node,
+        incarnation=identity.incarnation,
+        initial_members=[_for_older_programs(release)],
+        first=identity.initial_members,
+        release=release,
+        names=identity.names,
+        is_unnumbered=identity.is_unnumbered,
+        has_gone_back=identity.has_gone_back,
     )
-    body.names = identity.names
-    body.is_unnumbered = identity.is_unnumbered
-    body.has_gone_back = identity.has_gone_back
-    if versions.supports_feature(versions.FINALIZED, identity.release):
-        body.initial_members = [_for_older_programs(identity.release)]
-        body.first = identity.initial_members
-        body.release = identity.release
     path = f"{directory}/{IDENTITY_NAME}"
     write_checked(
         disk,

@@ -367,9 +367,13 @@ class LocalCluster:
     def _restart(self, node: LocalNode, deadline: float, changes: list[FileEdit]) -> None:
         view: dict[str, Any] = {"nodes": []}
         if running_process(node.config.data) is not None:
-            with contextlib.suppress(AegisError):
+            try:
                 view = self._probe(node.config.endpoint, _PROBE_SECONDS)
-        _require_neighbours(_programs(view) | {node.name: versions.PROGRAM})
+            except UnsupportedVersion:
+                raise  # the node could not start again beside the others
+            except AegisError:
+                pass
+        _require_finalized(view)
         self._stop([node], hand_over=True)
         self._write(changes)
         self._start_and_wait([node], [node], deadline)
@@ -473,7 +477,6 @@ class LocalCluster:
         stored_id = cluster_id_in(node.config.data)
         if stored_id and view.get("cluster_id", stored_id) != stored_id:
             raise _another_cluster(node.config)
-        _require_neighbours(_programs(view))
         alive = {seen["name"] for seen in view["nodes"] if seen["alive"]}
         missing = [other.name for other in nodes if other.name not in alive]
         if missing:
@@ -501,17 +504,12 @@ class LocalCluster:
             remove_run_file(node.config.data)
 
 
-def _programs(view: Mapping[str, Any]) -> dict[str, str]:
-    """The version of each node that has reported one."""
-    return {node["name"]: node["version"] for node in view["nodes"] if node.get("version")}
-
-
-def _require_neighbours(programs: Mapping[str, str]) -> None:
-    """Raise `UnsupportedVersion` if nodes with these versions would get no links to each other."""
-    if versions.PROGRAM in programs.values():
-        for name, program in programs.items():
-            if versions.release_of(program) < versions.PREVIOUS:
-                raise UnsupportedVersion(versions.skipped(name, program), node=name)
+def _require_finalized(view: Mapping[str, Any]) -> None:
+    """Refuse to stop a node that could not start again while the others run."""
+    if len(view["nodes"]) > 1:
+        release = versions.release_of(f"{view['release']['finalized']}.0")
+        if release < versions.FLOOR:
+            raise versions.never_finalized(release)
 
 
 _PORT_OPTIONS: Final = {"http": "--http-port", "http_metrics": "http_metrics"}

@@ -32,7 +32,7 @@ from aegis_cluster.wire.markers import Aborted
 
 BLOCK_BYTES = MIB
 _KIND: Final = "remote"
-_VERSION: Final = versions.TIERED_STORAGE.since
+_VERSION: Final = versions.REMOTE_OBJECTS.newest
 _NAME: Final = re.compile(r".*/\d{20}-(\d+)-(\d+)-([0-9a-f]{16})-\d+(\.\w+\.unfinished)?")
 
 

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs
 
-from aegis_cluster import versions
 from aegis_cluster.client.connection.acl_advice import report, with_acl_hint
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.read.checkpoint import Point
@@ -46,7 +45,6 @@ from aegis_cluster.stream.deployments.layout import (
     check_topics,
     compacted_sinks,
     ensure_layout,
-    may_store,
     sources_of,
 )
 from aegis_cluster.stream.deployments.migration import GENERATION
@@ -81,7 +79,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node, Topology
     from aegis_cluster.wire.messages.groups import GroupPosition
 
-LOG = logging.getLogger("aegis_cluster.stream.deployments.deploy")
+LOG = logging.getLogger(__name__)
 
 
 async def planned(engine: StreamingEngine, topology: Topology, settings: ProcessorSettings) -> Plan:
@@ -94,7 +92,6 @@ async def planned(engine: StreamingEngine, topology: Topology, settings: Process
         comparison = await inspection.compare(is_preview=True)
         plan = replace(comparison.plan, is_new=inspection.is_new)
         await check_topics(engine, comparison.topology)
-        await _require_views(engine, topology, is_preview=True)
         catalogs = await check_catalogs(engine, topology, is_preview=True)
         ways = await catalogs.ways()
         steps = (_with_way(step, ways.get(step.name)) for step in plan.steps)
@@ -127,15 +124,6 @@ async def _prepare_event_sources(engine: StreamingEngine, topology: Topology) ->
     for node in topology.nodes:
         if isinstance(node.spec, Source) and node.spec.reader and node.spec.reader.events:
             await node.spec.reader.events.prepare(engine)
-
-
-async def _require_views(engine: StreamingEngine, topology: Topology, *, is_preview: bool) -> None:
-    """Raise `UnsupportedVersion` for views until the cluster's upgrade is finalized."""
-    deadline = engine.deadline(None)
-    if topology.views and not await may_store(
-        engine, versions.VIEWS, deadline, is_preview=is_preview
-    ):
-        raise versions.not_finalized("Views in SQL", engine.cluster.metadata.release)
 
 
 def _with_way(step: StepPlan, way: str | None) -> StepPlan:
@@ -171,7 +159,6 @@ async def _deployed(
 ) -> TopicLayout:
     app = Application(engine, topology.application_id)
     await _prepare_event_sources(engine, topology)
-    await _require_views(engine, topology, is_preview=False)
     catalogs = await check_catalogs(engine, topology)
     for warning in catalogs.warnings:
         LOG.warning("%s: %s", app.id, warning)
@@ -273,15 +260,13 @@ class _Inspection:
         A start compares the databases only if it would replace a deployment. Otherwise it has
         nothing to lose, and its workers find the same faults.
         """
-        comparison = await self._compare(is_preview=is_preview)
+        comparison = await self._compare()
         stored = self._stored
         is_change = stored.is_deployed and comparison.deployment != stored
         if is_preview or is_change:
             report = await checked_sinks(comparison.topology, stored)
             if report.missing_rows:
-                comparison = await self._compare(
-                    frozenset(report.missing_rows), is_preview=is_preview
-                )
+                comparison = await self._compare(frozenset(report.missing_rows))
             comparison.judge_sinks(report)
         await self._end_conversions(comparison)
         for name, topics in comparison.incomplete_sinks.items():
@@ -339,18 +324,9 @@ class _Inspection:
         offsets = await self._offsets(comparison.fill.topics)
         return sum(len(range(kept.start, starts.get(p, 0))) for p, kept in offsets.items())
 
-    async def _compare(
-        self, blank: frozenset[str] = frozenset(), *, is_preview: bool
-    ) -> DeploymentComparison:
+    async def _compare(self, blank: frozenset[str] = frozenset()) -> DeploymentComparison:
         self._require_deployable()
         stored = self._stored
-        deadline = self._engine.deadline(None)
-        has_feeds = any(
-            n.spec.reader and n.spec.reader.is_feed for n in self._topology.nodes if not n.inputs
-        )
-        may_add = has_feeds and await may_store(
-            self._engine, versions.SNAPSHOT_STEPS, deadline, is_preview=is_preview
-        )
         if any(isinstance(node.spec, TableSpec) for node in self._given.nodes):
             self._topology = with_repartitions(
                 self._given, await sources_of(self._engine, self._topology)
@@ -360,7 +336,7 @@ class _Inspection:
                 self._topology,
                 self._settings,
                 stored,
-                DeploymentStatus(is_finalized=may_add, missing_rows=blank),
+                DeploymentStatus(missing_rows=blank),
             )
             await self._require_topics(comparison)
             new = comparison.deployment
@@ -412,7 +388,6 @@ class _Inspection:
             await self._is_filling(stored),
             has_workers,
             now_ms(),
-            may_add,
             blank,
             frozenset(
                 t

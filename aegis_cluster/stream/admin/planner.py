@@ -86,7 +86,7 @@ class ProcessorPlanner(Planner):
 
     def _compared(self, stored: Deployment) -> DeploymentComparison:
         read = frozenset(stored.sources).intersection(self._topology.source_topics)
-        status = DeploymentStatus(read, is_finalized=True, begun=read)
+        status = DeploymentStatus(read, begun=read)
         topology = with_repartitions(self._topology, {})
         return DeploymentComparison(topology, self._settings, stored, status)
 

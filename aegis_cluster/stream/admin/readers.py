@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster import versions
 from aegis_cluster.errors import Forbidden
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.growth import has_unmovable, needs_repartitions
@@ -32,10 +31,7 @@ class AffectedProcessor(NamedTuple):
 
 async def affected_processors(engine: StreamingEngine, topic: str) -> list[AffectedProcessor]:
     """Return the processors with this source whose stored topologies the user may read."""
-    metadata = engine.cluster.metadata
     names = await engine.list_topics()
-    is_single = len(metadata.nodes) < 2  # the growth finalizes its upgrade
-    has_boundary = is_single or versions.supports_feature(versions.HANDOVERS, metadata.release)
     affected = []
     for name in sorted(names):
         application_id = name.rpartition(_TOPOLOGY)[0]
@@ -43,7 +39,7 @@ async def affected_processors(engine: StreamingEngine, topic: str) -> list[Affec
             with suppress(Forbidden):
                 stored = await Application(engine, application_id).deployment()
                 if topic in stored.sources:
-                    effect, stops = _effect(stored, topic, has_boundary=has_boundary)
+                    effect, stops = _effect(stored, topic)
                     effect += "" if stops else _lateness(stored)
                     affected.append(AffectedProcessor(application_id, effect, stops))
     return affected
@@ -57,13 +53,9 @@ def _lateness(stored: Deployment) -> str:
     )
 
 
-def _effect(stored: Deployment, topic: str, *, has_boundary: bool) -> tuple[str, bool]:
+def _effect(stored: Deployment, topic: str) -> tuple[str, bool]:
     steps = [step for step in stored.steps if step.topic == topic]
     shapes = [step.shape for step in steps]
-    if not has_boundary:
-        if steps:
-            return "stops: its state can only move after `aegis cluster finalize`", True
-        return "goes on, but may process a key's new records before its older ones", False
     if has_unmovable(shapes):
         return "stops: the state of tables that it reads from a database cannot move", True
     if needs_repartitions(shapes):

@@ -133,7 +133,6 @@ async def reset_application(
                 ),
                 dropped=stored.dropped | dict.fromkeys(others, generation) if outputs else {},
                 reset=generation if outputs else 0,
-                is_guarded=bool(outputs),
                 skips=tuple(skip for skip in stored.skips if topic_in(skip) in ("", *app.sources)),
                 written=stored.table_functions,
                 overwritten=stored.overwritten,
@@ -301,7 +300,7 @@ class _Stopped(Application):
     async def begin(self, command: str) -> None:
         """Keep workers from starting. One that joins after the check here sees `unfinished`."""
         before = self.stored
-        await self.note(structs.replace(before, unfinished=command, is_guarded=False))
+        await self.note(structs.replace(before, unfinished=command))
         try:
             await self.require_no_workers()
         except GroupNotEmpty:

@@ -12,7 +12,7 @@ from aegis_cluster.errors import AegisError, Misuse
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine, Subscriber
 
-LOG = logging.getLogger("aegis_cluster.stream.runtime.listening")
+LOG = logging.getLogger(__name__)
 BACKOFF: Final = Backoff(0.25, 1.0)
 
 

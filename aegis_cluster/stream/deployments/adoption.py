@@ -14,7 +14,7 @@ from aegis_cluster.errors import TopologyChanged
 from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.deployments.deployment import StoredStep, stored_steps
 from aegis_cluster.stream.stores.state import CHECKPOINT_KEY
-from aegis_cluster.stream.tables.rebuild import DOWNGRADE_GUARDS
+from aegis_cluster.stream.tables.rebuild import NO_STEPS
 from aegis_cluster.wire.values import unpack
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ async def _saved_steps(app: Application, topic: str) -> list[StoredStep]:
         (int(number), label)
         for saved in await app.saved(topic, CHECKPOINT_KEY)
         for number, label in unpack(saved)[3].items()
-        if number not in DOWNGRADE_GUARDS
+        if number not in NO_STEPS
     }
     parts = (label.partition(": ") for _, label in sorted(labels))
     return [StoredStep(name, shape, topic) for name, _, shape in parts]

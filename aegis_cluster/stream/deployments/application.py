@@ -3,10 +3,6 @@
 Deployments describe the topology, and are numbered records in a topic of the application. Of two
 records with one number the first counts, so of two processes that decide at the same time, one has
 to decide again.
-
-A deployment is guarded while its tables are being rebuilt, and is then stored as an unfinished
-reset. So release 0.4 starts no worker on state that it would take for current, and advises a reset
-of its own.
 """
 
 from __future__ import annotations
@@ -79,7 +75,11 @@ class Application:
                         last = found if found.number > last.number else last
         except TopicNotFound:
             return Deployment(0)
-        return msgspec.structs.replace(last, unfinished="") if last.is_guarded else last
+        return (
+            msgspec.structs.replace(last, unfinished="", is_guarded=False)
+            if last.is_guarded
+            else last
+        )
 
     async def make_topology_topic(self) -> None:
         config = TopicConfig(1, retention="unlimited", max_message_size=MESSAGE_BYTES_MAX)
@@ -89,8 +89,7 @@ class Application:
         """Store the successor of the deployment with this one's number, and return it. Returns
         None if another process has stored a different one."""
         following = msgspec.structs.replace(deployment, number=deployment.number + 1)
-        unfinished = "reset" if following.is_guarded else following.unfinished
-        record = msgspec.json.encode(msgspec.structs.replace(following, unfinished=unfinished))
+        record = msgspec.json.encode(following)
         async with self.engine.producer(acks="quorum") as producer:
             await producer.send(self.names.topology_topic, record)
         return following if await self.deployment() == following else None

@@ -48,8 +48,6 @@ class DeploymentStatus(NamedTuple):
     is_filling: bool = False
     has_workers: bool = False
     now_ms: int = 0
-    # Whether the cluster's upgrade is finalized, so that newer kinds of steps may be added.
-    is_finalized: bool = False
     missing_rows: frozenset[str] = frozenset()
     """The table sinks whose databases lack their rows."""
     untruncated: frozenset[str] = frozenset()

@@ -122,7 +122,7 @@ class Deployment(Struct, frozen=True):
     distributed: that in which they last left the only task of a source, which had grown.
     reset: that of the last reset which has left the state of outputs.
     resent: the generation in which each output sends all rows.
-    is_guarded: some task may have yet to rebuild its tables, which release 0.4 would not do.
+    is_guarded: `unfinished` means nothing. Releases 0.5 to 0.7 store both during a rebuild.
     skips: the ids of the failures that `aegis stream skip` has named, the oldest first.
     repartitioned: by repartition topic, the fingerprint of the steps that write to it.
     waiting: by repartition topic, the records of earlier versions, the oldest first.

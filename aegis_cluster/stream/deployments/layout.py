@@ -13,7 +13,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.basics.topic_roles import PROCESSOR
 from aegis_cluster.client.topics import TopicConfig, create_topic
@@ -28,7 +27,6 @@ from aegis_cluster.stream.deployments.growth import (
     keys_have_moved,
     needs_repartitions,
 )
-from aegis_cluster.stream.node_specs import TableLookup
 from aegis_cluster.stream.tables.planner import with_feed_waits
 from aegis_cluster.wire.growth import end_of
 
@@ -130,7 +128,6 @@ async def ensure_layout(
 ) -> TopicLayout:
     """Check all topics, and create the internal ones. Raises `TopicNotFound` for a source or sink
     that does not exist, `ConfigError` if state cannot follow the partitions of its topic."""
-    await _require_release(engine, topology, is_preview=False)
     partitions = await sources_of(engine, topology)
     boundaries = {topic: _boundaries(engine, topic, count) for topic, count in partitions.items()}
     message_bytes = {}
@@ -156,16 +153,8 @@ async def ensure_layout(
             await create_internal(engine, changelog, compacted(count))
             await _grow_changelog(engine, topology, topic, count)
     ordered = topology.ordered
-    deadline = engine.cluster.deadline(engine.request_timeout)
-    # A newer format may be written only once the cluster's upgrade is finalized.
-    if ordered and not await engine.cluster.supports_feature(versions.HELD_RECORDS, deadline):
-        ordered = {}
     # Let joins within a partitioned CDC topic wait a moment for rows that are stored later.
-    waiting = with_feed_waits(topology, partitions)
-    if waiting is not topology and await engine.cluster.supports_feature(
-        versions.WAITING_LOOKUPS, deadline
-    ):
-        topology = waiting
+    topology = with_feed_waits(topology, partitions)
     keyed = compacted_sinks(engine, topology)
     layout = TopicLayout(
         topology, partitions, message_bytes, dead, ordered, compacted=keyed, boundaries=boundaries
@@ -227,7 +216,6 @@ async def sources_of(engine: StreamingEngine, topology: Topology) -> dict[str, i
 
 async def check_topics(engine: StreamingEngine, topology: Topology) -> None:
     """Raise the errors of `ensure_layout`, and create nothing."""
-    await _require_release(engine, topology, is_preview=True)
     _check_changelogs(topology)
     for topic in topology.source_topics:
         count = (await _existing(engine, topic, "reads")).partitions
@@ -247,36 +235,6 @@ async def create_internal(engine: StreamingEngine, topic: str, config: TopicConf
 async def make_progress_topic(engine: StreamingEngine, topology: Topology) -> None:
     """Create the topic for sharing event time, if it does not exist."""
     await create_internal(engine, topology.progress_topic, _PROGRESS)
-
-
-async def may_store(
-    engine: StreamingEngine, addition: versions.FormatFeature, deadline: float, *, is_preview: bool
-) -> bool:
-    """Whether a start may write a format feature of a newer release.
-
-    On a single node this finalizes the upgrade, which rules out a rollback. A preview does not.
-    """
-    if is_preview and len(engine.cluster.metadata.nodes) < 2:
-        return True
-    return await engine.cluster.supports_feature(addition, deadline)
-
-
-async def _require_release(
-    engine: StreamingEngine, topology: Topology, *, is_preview: bool
-) -> None:
-    cluster = engine.cluster
-    deadline = engine.deadline(None)
-    is_needed = any(n.number in topology.with_metadata for n in topology.repartitions.values())
-    if is_needed and not await may_store(
-        engine, versions.RECORD_METADATA, deadline, is_preview=is_preview
-    ):
-        what = "Headers and windows in repartition topics"
-        raise versions.not_finalized(what, cluster.metadata.release)
-    waits = any(isinstance(node.spec, TableLookup) and node.spec.wait_ms for node in topology.nodes)
-    if waits and not await may_store(
-        engine, versions.WAITING_LOOKUPS, deadline, is_preview=is_preview
-    ):
-        raise versions.not_finalized("Joins with wait=", cluster.metadata.release)
 
 
 async def _existing(engine: StreamingEngine, topic: str, verb: str) -> TopicDescription:

@@ -30,7 +30,7 @@ from aegis_cluster.stream.stores.step_numbers import name_in
 from aegis_cluster.stream.tables import logged
 from aegis_cluster.stream.tables.base import entries
 from aegis_cluster.stream.tables.consistency import was_at_consistent_point
-from aegis_cluster.stream.tables.rebuild import DOWNGRADE_GUARDS, Progress
+from aegis_cluster.stream.tables.rebuild import NO_STEPS, Progress
 from aegis_cluster.stream.tables.specs import (
     CapturedTable,
     GroupBy,
@@ -80,7 +80,7 @@ def migrate(state: TaskState, topology: Topology, topic: str, deployment: Deploy
     # The task's checkpoint: its next offset, its watermark, the watermarks of the upstream tasks
     # (`writers`), and its labels.
     position, watermark, writers, labels, *more = unpack(saved or pack([0, NO_TIME, {}, {}]))
-    labels = {number: label for number, label in labels.items() if number not in DOWNGRADE_GUARDS}
+    labels = {number: label for number, label in labels.items() if number not in NO_STEPS}
     if is_reset := deployment.reset > generation:  # it has left the state of outputs
         delete_steps(state, range(COPY_STEP_NUMBERS.stop, 0x10000))
         position = 0

@@ -176,16 +176,14 @@ class DeploymentComparison:
 def _compared(
     topology: Topology, settings: ProcessorSettings, stored: Deployment, status: DeploymentStatus
 ) -> Diff:
-    named = with_stored_names(topology, stored, is_finalized=status.is_finalized)
+    named = with_stored_names(topology, stored)
     changes = diff(stored, named, settings, status.missing_rows)
     if recomputed := edits.to_recompute(changes, status):
         changes = diff(stored, named, settings, status.missing_rows, recomputed)
     # A fill makes the waiting records again, so it gets a topic without them.
     needed = {step.topic for step in stored.steps if step.is_live or step.name in changes.kept}
     if abandoned := (status.undrained - needed) & named.repartitions.keys():
-        named = with_stored_names(
-            topology, stored, is_finalized=status.is_finalized, abandoned=abandoned
-        )
+        named = with_stored_names(topology, stored, abandoned=abandoned)
         changes = diff(stored, named, settings, status.missing_rows, recomputed)
     return changes
 
@@ -336,7 +334,6 @@ def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deploym
         rebuilt=generation if diff.is_rebuilt else stored.rebuilt,
         distributed=generation if diff.distributed else stored.distributed,
         resent=stored.resent | dict.fromkeys(_resent(diff, status), generation),
-        is_guarded=stored.is_guarded or diff.is_rebuilt,
     )
 
 

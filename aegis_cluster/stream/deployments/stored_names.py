@@ -25,15 +25,15 @@ if TYPE_CHECKING:
 
 
 def with_stored_names(
-    topology: Topology, stored: Deployment, *, is_finalized: bool, abandoned: Collection[str] = ()
+    topology: Topology, stored: Deployment, *, abandoned: Collection[str] = ()
 ) -> Topology:
     """Return the topology to run in place of a stored one.
 
     abandoned: repartition topics that it must not use.
     """
     names = {step.name for step in stored.steps}
-    # Add the steps that shield streams from CDC snapshots. New ones need a finalized upgrade.
-    topology = with_snapshot_steps(topology, names, may_add=is_finalized)
+    # Add the steps that shield streams from CDC snapshots.
+    topology = with_snapshot_steps(topology, names)
     return with_stored_topics(_with_stored_outputs(topology, stored), stored, abandoned)
 
 
@@ -78,8 +78,7 @@ def with_stored_topics(
 
 def _with_stored_outputs(topology: Topology, stored: Deployment) -> Topology:
     """Give each output the name under which it knows what it has sent, though its table may have
-    changed. Release 0.4 adds the table's name to that of one behind a repartition, so a new one
-    gets such a name too, for a rollback."""
+    changed. The name of one behind a repartition also has its table's name."""
     left = {step.name: step.behind for step in stored.steps if step.is_output}
     later = {node.number for topic in topology.repartitions for node in topology.stateful(topic)}
     nodes = list(topology.nodes)

@@ -162,8 +162,6 @@ class Context:
     """By the name of a view, why it does not fit these catalogs."""
     awaiting_views: dict[int, Collection[int]] = field(default_factory=dict)
     """For each view without a result, the later steps that wait for one."""
-    may_write_pages: bool = False
-    """Whether views store their inputs in batches ("pages"), which release 0.5 cannot read."""
     workspace: Workspace | None = None
     placement: Placement = field(default_factory=Placement)
     rebuild: Rebuild = field(init=False)

@@ -12,7 +12,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.client.message import Message, now_ms
 from aegis_cluster.client.read.bad_records import readable_message
 from aegis_cluster.client.read.checkpoint import Point
@@ -135,9 +134,6 @@ class ActiveTasks(dict[TopicPartition, Task]):
             ordered=self.layout.ordered,
             deployment=self.layout.deployment,
             key_checks=self._key_checks,
-            may_page=versions.supports_feature(
-                versions.VIEW_PAGES, self.engine.cluster.metadata.release
-            ),
         )
         self.set_limit(task)
         task.is_loading = partition.topic in self._loaded_first

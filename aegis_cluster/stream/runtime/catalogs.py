@@ -12,17 +12,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
-from aegis_cluster import versions
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.errors import AegisError, ConfigError, TopicNotFound
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.schemas.catalog import POSTGRES, may_be_indirect
 from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.security.acl.feed_topics import how_to_allow
-from aegis_cluster.stream.deployments.layout import may_store
 from aegis_cluster.stream.stores.state import NEVER
 from aegis_cluster.stream.tables.captured import TableReadPlan
-from aegis_cluster.stream.tables.shapes import Refusal, Shapes, steps_with_types
+from aegis_cluster.stream.tables.shapes import Refusal, Shapes
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -81,9 +79,6 @@ class Catalogs:
         self._shapes = Shapes(topology, {}, {})
         self._readings: dict[int, TableReadPlan] = {}
         self._partitions: dict[str, int] = {}
-        self._is_finalized = False
-        self._lacking_types: list[str] = []
-        """The steps whose results may be wrong until the cluster's upgrade is finalized."""
         self._given: WeakKeyDictionary[Task, object] = WeakKeyDictionary()
         self._covered: WeakKeyDictionary[Task, int] = WeakKeyDictionary()
         self._ask_at = 0.0
@@ -130,12 +125,7 @@ class Catalogs:
             for feed, reader in self._readers.items()
             if reader.hidden
         ]
-        early = [
-            f"{step} takes enums, intervals and the like as plain text, until you run"
-            " `aegis cluster finalize`."
-            for step in self._lacking_types
-        ]
-        return [*hidden, *early, *dict.fromkeys(self._shapes.warnings)]
+        return [*hidden, *dict.fromkeys(self._shapes.warnings)]
 
     async def ways(self) -> dict[str, str]:
         """Return how each view follows changes. Raises `ConfigError` for a wrong one."""
@@ -159,12 +149,6 @@ class Catalogs:
         is_polled = self._catalogs[refusal.feed].connector == POSTGRES
         return NOTICED_IN_POSTGRES_S if is_polled else NOTICED_S
 
-    @property
-    def _is_released(self) -> bool:
-        # Reading tables by their catalog changes the state's format, so it needs a finalized
-        # upgrade.
-        return versions.supports_feature(versions.DECLARED_TABLES, self._cluster.metadata.release)
-
     async def read_all(self) -> None:
         for feed in self._readers:
             await self._read(feed, 0, self._engine.deadline(None))
@@ -179,7 +163,7 @@ class Catalogs:
             return None
         # The start that is previewed has its connector read the rows that its views need.
         catalog = found.catalog.with_rows if self._is_preview else found.catalog
-        if catalog is not known or self._is_released != self._is_finalized:
+        if catalog is not known:
             self._catalogs[feed] = catalog
             await self._derive(deadline)
         return NEVER if found.since is None else found.since
@@ -198,24 +182,6 @@ class Catalogs:
             else TableReadPlan()
             for number, table in self._shapes.tables.items()
         }
-        self._is_finalized = self._is_released
-        typed = steps_with_types(self._topology, self._readings)
-        # A single node gives up the option of a rollback only for results that would be wrong
-        # otherwise.
-        if typed or any(reading.is_indirect for reading in self._readings.values()):
-            self._is_finalized = await may_store(
-                self._engine, versions.DECLARED_TABLES, deadline, is_preview=self._is_preview
-            )
-        self._lacking_types = [] if self._is_finalized else typed
-        if not self._is_finalized:
-            for number, reading in self._readings.items():
-                if reading.is_indirect:
-                    name = nodes[number].spec.table
-                    what = (
-                        f"Live tables with partitions, heirs or a replica identity, such as {name},"
-                    )
-                    raise versions.not_finalized(what, self._cluster.metadata.release)
-                self._readings[number] = reading._replace(types={})
 
     # ---- in a worker
 
@@ -305,7 +271,6 @@ class Catalogs:
             catalog,
             self._readings,
             since or 0,
-            has_types=self._is_finalized,
             is_shared=self._partitions.get(feed, 1) > 1 and not task.rebuild.is_suspended,
         )
         return bool(task.captured) and task.has_done_something

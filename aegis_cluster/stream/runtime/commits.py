@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.client.message import now_ms
@@ -20,7 +19,6 @@ from aegis_cluster.limits import (
 )
 from aegis_cluster.stream.runtime.notices import WorkerWarnings
 from aegis_cluster.stream.stores.changelog import written_to
-from aegis_cluster.wire.values import Zones
 
 if TYPE_CHECKING:
     from aegis_cluster.client.publish.producer import Producer
@@ -65,10 +63,6 @@ class Committer:
         self.count = 0
         dead = tasks.layout.dead_letter_topic if tasks.settings.on_error == "dead_letter" else ""
         self.notices = WorkerWarnings(tasks.application_id, tasks.settings.max_ahead, dead)
-        self.zones = Zones()
-        release = self._engine.cluster.metadata.release
-        self.zones.are_kept = versions.supports_feature(versions.LOCAL_TIMES, release)
-        self.zones.keeps_unset = versions.supports_feature(versions.STORED_TYPES, release)
 
     def connect(self, subscriber: Subscriber) -> Producer:
         """Commit for this member from now on. Returns the producer, for the caller to open."""
@@ -164,31 +158,6 @@ class Committer:
         if begun - self._connected_at >= LONGER_FOR_S:
             self._next_transaction_s = TRANSACTION_S
 
-    async def _allow_zones(self) -> None:
-        """Start to store time zones once the cluster's release allows it, since the previous
-        release cannot read them. The current transaction is then aborted, and its records are
-        processed again with zones. Raises `UnsupportedVersion` for models that it cannot read."""
-        cluster = self._engine.cluster
-        zones = self.zones
-        deadline = cluster.deadline(self._engine.request_timeout)
-        if zones.has_models and not await cluster.supports_feature(
-            versions.STORED_MODELS, deadline
-        ):
-            raise versions.not_finalized("Models in a processor's state", cluster.metadata.release)
-        if zones.has_new_types and not await cluster.supports_feature(
-            versions.STORED_TYPES, deadline
-        ):
-            # UNCHANGED is the placeholder for a column that a captured update has left out.
-            what = "UUIDs, times of day, UNCHANGED, and private or generic attributes of models"
-            raise versions.not_finalized(what, cluster.metadata.release)
-        zones.keeps_unset = versions.supports_feature(
-            versions.STORED_TYPES, cluster.metadata.release
-        )
-        if zones.wanted and await cluster.supports_feature(versions.LOCAL_TIMES, deadline):
-            zones.are_kept = True
-            zones.wanted = False
-            raise TransactionAborted("Times are stored with their zones from now on.")
-
     async def _transact(self) -> tuple[dict[TopicPartition, Point], bool]:
         """Run the transaction, or raise the error for which it was refused. Returns the checkpoints
         of the files, and whether the subscriber has missed the outcome and has to join again."""
@@ -196,7 +165,6 @@ class Committer:
         written = {}
         try:
             async with transaction:
-                await self._allow_zones()
                 written = await self._send(transaction)
         except OutcomeUnknown:
             if await transaction.outcome() is not TransactionOutcome.COMMITTED:

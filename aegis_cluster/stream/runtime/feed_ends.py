@@ -148,7 +148,6 @@ class FeedEnds:
             self._warn_at[task.source] = now + WARN_EVERY_S
             LOG.warning(
                 "%s holds results back until it has read a whole snapshot or transaction from %s."
-                " If that lasts, check with `aegis cdc status` that the feed's connector runs, with"
-                " release 0.4 or later.",
+                " If that lasts, check with `aegis cdc status` that the feed's connector runs.",
                 *(self._tasks.application_id, task.source),
             )

@@ -223,8 +223,7 @@ class FeedRows:
             self._warn_at = self._now() + WARN_EVERY_S
             LOG.warning(
                 "%s waits for a snapshot of %s in %s, and its sinks keep their results. If that"
-                " lasts, check with `aegis cdc status` that the feed's connector runs, with release"
-                " 0.5 or later.",
+                " lasts, check with `aegis cdc status` that the feed's connector runs.",
                 *(self._app, ", ".join(tables), self._source),
             )
 

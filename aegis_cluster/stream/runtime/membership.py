@@ -11,10 +11,8 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.concurrency.failure import FirstError
@@ -29,7 +27,6 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.stream.deployments.layout import is_outgrown
 from aegis_cluster.stream.runtime.needed_fields import needed_fields
-from aegis_cluster.stream.runtime.shared_time import LAG_S
 from aegis_cluster.stream.runtime.stalls import StallDetector
 
 if TYPE_CHECKING:
@@ -51,8 +48,6 @@ START_BACKOFF: Final = Backoff(0.2, 1.0)
 RESTORE_S: Final = 600.0
 """The timeout for joining the group, including the restore of the first tasks. An interrupted
 restore continues where it stopped."""
-RELEASE_S: Final = 5.0
-"""The interval between two checks whether the upgrade is finalized, while joins need that."""
 
 
 class Membership:
@@ -146,9 +141,7 @@ class Membership:
         """Join the group and work, until the worker is stopped or an error occurs."""
         tasks = self._tasks
         topology = self._tasks.layout.topology
-        if self._may_order():
-            tasks.layout = replace(tasks.layout, ordered=topology.ordered)
-            tasks.begin_cycle()
+        tasks.begin_cycle()
         subscriber = self._engine.subscribe(
             topology.task_topics,
             timeout=RESTORE_S,
@@ -202,29 +195,6 @@ class Membership:
         if configured_ms != ConsumerSettings().session_timeout_ms:
             return None
         return SESSION_TIMEOUT_EMBEDDED if self._engine.is_embedded else SESSION_TIMEOUT
-
-    def _may_order(self) -> bool:
-        return versions.supports_feature(
-            versions.HELD_RECORDS, self._engine.cluster.metadata.release
-        )
-
-    async def order_once_finalized(self) -> None:
-        """Wait until the cluster's upgrade is finalized, and then restart all tasks.
-
-        From then on, joins buffer ("hold") records to sort them by log append time.
-        """
-        cluster = self._engine.cluster
-        topics = self._tasks.layout.topology.source_topics
-        LOG.warning(
-            "%s joins records with the rows that it has read so far, and may miss older ones, until"
-            " the cluster is finalized: run `aegis cluster finalize`.",
-            self._group,
-        )
-        while not self._may_order():
-            await asyncio.sleep(RELEASE_S)
-            with suppress(AegisError):  # the next round retries
-                await cluster.catch_up(topics, cluster.deadline(LAG_S))
-        self.broken = TransactionAborted("Joins follow the order of storing from now on.")
 
     # ---- assigned and revoked partitions
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.stream.runtime.commit_cycle import CommitCycle
 
-LOG = logging.getLogger("aegis_cluster.stream.commit_cycle")  # programs configure it by this name
+LOG = logging.getLogger(__name__)
 WARN_EVERY_S: Final = 60.0
 
 
@@ -158,8 +158,7 @@ class WorkerWarnings:
             self._awaited = dict.fromkeys(self._awaited, now)
             LOG.warning(
                 "%s has joined nothing for a minute, because it waits for %s. That partition has no"
-                " leader or an open transaction, or its worker is paused, restores state, or runs"
-                " an earlier release.",
+                " leader or an open transaction, or its worker is paused or restores state.",
                 self._application,
                 ", ".join(sorted({writer for _, (writer, _) in long})[:5]),
             )

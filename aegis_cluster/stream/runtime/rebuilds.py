@@ -8,17 +8,13 @@ processes stored rows, or records that it had passed.
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from msgspec import structs
-
 from aegis_cluster.client.read.checkpoint import Point
 from aegis_cluster.client.read.continuity import Continuity
 from aegis_cluster.client.read.message_batch import Block
-from aegis_cluster.errors import AegisError
 from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.deployment import table_feeds
@@ -35,7 +31,6 @@ if TYPE_CHECKING:
 
 LOG = logging.getLogger(__name__)
 LOOK_EVERY_S: Final = 0.2
-GUARD_EVERY_S: Final = 2.0
 CHANGES_PER_ROW: Final = 2
 """Replacing a stored row by that of a snapshot costs about as much as so many changes."""
 
@@ -70,15 +65,11 @@ class Rebuilds:
         self._look_at = 0.0
         self._is_time = True
         """When to ask the cluster for snapshots again; and whether this round does."""
-        self._is_guarded = tasks.layout.deployment.is_guarded
-        self._guard_at = 0.0
 
     async def advance(self, subscriber: Subscriber) -> bool:
         """Do the next step of each rebuild. Returns whether there is more to do at once."""
         active = [task for task in self._tasks.values() if task.rebuild.is_active]
         self._known = {task: self._known.get(task) or _SourceInfo() for task in active}
-        if self._is_guarded and not active and self._engine.cluster.now() >= self._guard_at:
-            await self.lift_guard()
         # If the subscriber has to go back, the next poll does that first.
         if not active or subscriber.consumer.transactional.must_rewind:
             return False
@@ -236,23 +227,3 @@ class Rebuilds:
                 self._tasks.commit_cycle.add(task)
             if any(task.rebuild.progress.is_repeat for task in tasks):
                 LOG.info("%s has rebuilt its tables of %s.", self._app.id, tasks[0].source.topic)
-
-    async def lift_guard(self) -> None:
-        """Let release 0.4 run the application again, once all tasks have rebuilt their tables."""
-        tasks = self._tasks
-        if not self._is_guarded or tasks.commit_cycle.changed:
-            return
-        self._guard_at = self._engine.cluster.now() + GUARD_EVERY_S
-        topology = tasks.layout.topology
-        rebuilding = [
-            partition
-            for partition in tasks.layout.stateful_tasks
-            if topology.has_tables(partition.topic)
-        ]
-        with suppress(AegisError):  # the next round retries, or the next worker
-            stored = await self._app.deployment()
-            if not stored.is_guarded or stored.generation != tasks.layout.deployment.generation:
-                self._is_guarded = False
-            elif await tasks.have_rebuilt(rebuilding):
-                lifted = await self._app.store(structs.replace(stored, is_guarded=False))
-                self._is_guarded = lifted is None

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Topology
     from aegis_cluster.wire.messages.groups import GroupPosition
 
-LOG = logging.getLogger("aegis_cluster.stream.runtime.own_offsets")
+LOG = logging.getLogger(__name__)
 
 
 class SourceProgress(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.sinks.table_writer import Confirm, TableWriter
     from aegis_cluster.stream.sinks.write_table_step import WriteTableStep
 
-LOG = logging.getLogger("aegis_cluster.stream.sinks.table_sinks")
+LOG = logging.getLogger(__name__)
 GATHER_EVERY_S: Final = 1.0
 COUNTED_ROWS_PER_S: Final = 20_000
 """The table of a larger view is counted less often than its position is looked at."""

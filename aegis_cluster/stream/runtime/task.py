@@ -11,8 +11,7 @@ State, watermark and position are saved together, so a task that starts from the
 had never stopped.
 
 Live (materialized) tables send their changes only at its consistent points, the transaction
-boundaries outside snapshots. The saved labels describe each step's state; guards are extra labels
-that make older releases refuse it.
+boundaries outside snapshots. The saved labels describe each step's state.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ from aegis_cluster.stream.tables.base import QueriedStep
 from aegis_cluster.stream.tables.captured import CapturedStep
 from aegis_cluster.stream.tables.consistency import last_point, was_at_consistent_point
 from aegis_cluster.stream.tables.output import OutputStep
-from aegis_cluster.stream.tables.rebuild import DOWNGRADE_GUARD, DOWNGRADE_GUARDS
+from aegis_cluster.stream.tables.rebuild import NO_STEPS, REBUILDING
 from aegis_cluster.wire.values import pack, unpack, unpack_all
 
 if TYPE_CHECKING:
@@ -87,7 +86,6 @@ class Task:
     ordered: the repartition topics that are sorted by stamp.
     deployment: the stored topology.
     key_checks: keep partial results for one key from overwriting each other in a sink.
-    may_page: whether the cluster's release lets SQL views store their inputs in batches.
 
     Raises `TopologyChanged` if the state in the store is from another topology.
     """
@@ -109,7 +107,6 @@ class Task:
         deployment: Deployment | None = None,
         schemas: Schemas | None = None,
         key_checks: KeyChecks | None = None,
-        may_page: bool = False,
     ) -> None:
         self.source = TopicPartition(topic, partition)
         self.position = 0
@@ -145,7 +142,6 @@ class Task:
         if deployment is not None:
             migrate(state, topology, topic, deployment)
         self.context = Context(topology, self.source, state, self.time, on_error)
-        self.context.may_write_pages = may_page or state.get(logged.HAS_PAGES) is not None
         self.context.skips = deployment.skips if deployment else ()
         self.context.placement = Placement(*unpack(state.get(self.placement_key) or pack([])))
         self.rebuild = self.context.rebuild
@@ -245,14 +241,12 @@ class Task:
         readings: Mapping[int, TableReadPlan],
         since: int,
         *,
-        has_types: bool = True,
         is_shared: bool = False,
     ) -> None:
         """Follow the catalog of the task's feed.
 
         readings: the columns, key and child tables of each captured table, by node.
         since: the offset from which the feed fits it.
-        has_types: whether texts may get their types.
         is_shared: whether the feed has other partitions.
         """
         for step in self.captured:
@@ -267,9 +261,7 @@ class Task:
             assert isinstance(root, SourceStep)
             if root.reader is not None and root.reader.is_feed:
                 root_parts = parts.get(root.node.number, ())
-                root.reader = by_catalog(
-                    root.node.spec.reader, catalog, root_parts, has_types=has_types
-                )
+                root.reader = by_catalog(root.node.spec.reader, catalog, root_parts)
         self._readers = {root.node.number: getattr(root, "reader", None) for root in self.roots}
         # Early steps use a catalog that the feed may not have reached, so results wait for `since`.
         is_early = any(step.is_early for step in self.captured)
@@ -483,10 +475,7 @@ class Task:
         self.context.consistency.flush()
         position, watermark, stored_ms = self._progress()
         self.rebuild.progress.save(self.state)
-        labels = self._labels | (DOWNGRADE_GUARD if self.rebuild.progress.is_active else {})
-        if self.view_set and self.context.may_write_pages:
-            labels |= logged.PAGES_GUARD
-            self.state.replace(logged.HAS_PAGES, b"1")
+        labels = self._labels | (REBUILDING if self.rebuild.progress.is_active else {})
         saved = [position, watermark, self.time.writers, labels, self.log]
         if self._labels:
             self.state.put(CHECKPOINT_KEY, pack(saved))
@@ -527,9 +516,7 @@ class Task:
         data = self.state.get(CHECKPOINT_KEY)
         topology = self.context.topology
         position, watermark, writers, labels, *more = unpack(data or pack([0, NO_TIME, {}, {}]))
-        labels = {
-            number: label for number, label in labels.items() if number not in DOWNGRADE_GUARDS
-        }
+        labels = {number: label for number, label in labels.items() if number not in NO_STEPS}
         progress = self.rebuild.progress
         self.state.numbers = numbers_of(topology, self.source.topic, labels, progress.numbers)
         if data is None:

@@ -15,7 +15,7 @@ from aegis_cluster.stream.views.verify.verification import CheckedView, ViewVeri
 if TYPE_CHECKING:
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
 
-LOG = logging.getLogger("aegis_cluster.stream.views.verify.first_load")
+LOG = logging.getLogger(__name__)
 POLL_INTERVAL_S: Final = 0.5
 WAIT_S: Final = 600.0
 NAMED_ROWS: Final = 3

@@ -108,7 +108,7 @@ class StepBuilder:
 
     def _step_for(self, node: Node, earlier: Mapping[int, Step]) -> Step:
         context = self._context
-        if logged.is_of_views(context.topology, node, has_pages=context.may_write_pages):
+        if logged.is_of_views(context.topology, node):
             from aegis_cluster.stream.views.view_set import ViewSet  # it needs the extra `sql`
 
             self.view_set = self.view_set or ViewSet(context)

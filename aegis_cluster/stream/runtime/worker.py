@@ -59,7 +59,6 @@ from aegis_cluster.stream.runtime.table_sinks import Databases, TableSinks
 from aegis_cluster.stream.runtime.view_progress import ProgressPublisher
 from aegis_cluster.stream.stores.state import NO_TIME
 from aegis_cluster.stream.stores.state_queries import Answer, QueryRouter
-from aegis_cluster.wire.values import ZONES
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
@@ -352,9 +351,6 @@ class StreamWorker(BackgroundActivity):
     # ---- its work
 
     async def _run(self) -> None:
-        # Choose the encodings of state, such as times with zones, that the cluster's release
-        # allows.
-        ZONES.set(self._committer.zones)
         try:
             session = self._tasks.engine.session
             reported = session.reporter.running(
@@ -395,7 +391,6 @@ class StreamWorker(BackgroundActivity):
         self._assemble(ActiveTasks(files, tasks.settings))
         self._member.succeed(member)
         self._committer.notices.add_totals(notices)
-        ZONES.set(self._committer.zones)
         if self._end is not None:
             self._end = EndOfInput(self._tasks, self._board, self._time, closes=self._end.closes)
         return True
@@ -412,8 +407,6 @@ class StreamWorker(BackgroundActivity):
                     await self._table_sinks.write(is_last=True)
                     # Check whether a sink's database has lost rows.
                     await self._tasks.check_for_lost_rows(is_last=True)
-                    # Let release 0.4 run the application again if all rebuilds have ended.
-                    await self._rebuilds.lift_guard()
                     await self._shown.finish(subscriber)
                     await self._tasks.maintain_views(is_last=True)
                     if self._end is not None:
@@ -441,9 +434,6 @@ class StreamWorker(BackgroundActivity):
             yield app.watch(self._tasks.layout.deployment)
         if replicas := self._tasks.settings.standby_replicas:
             yield self._tasks.files.keep_standbys(subscriber, replicas)
-        # Joins sort their input by append time only once the cluster's upgrade is finalized.
-        if self._tasks.layout.ordered != self._tasks.layout.topology.ordered:
-            yield self._member.order_once_finalized()
 
     async def _loop(self, subscriber: Subscriber) -> None:
         now = asyncio.get_running_loop().time

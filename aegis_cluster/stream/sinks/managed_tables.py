@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.sinks.targets import SinkTarget
     from aegis_cluster.stream.sinks.write_table_step import WriteTableStep
 
-LOG = logging.getLogger("aegis_cluster.stream.sinks.own_tables")
+LOG = logging.getLogger(__name__)
 
 
 class ManagedTables:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 Row = dict[str, Any]
 
-LOG = logging.getLogger("aegis_cluster.stream.sinks.own_tables")
+LOG = logging.getLogger(__name__)
 KEY_BYTES_MAX: Final = 2_000
 """A B-tree of PostgreSQL takes about 2,700 bytes for a key."""
 _HASHED: Final = "An Aegis TableSink finds rows by the key "

@@ -75,7 +75,7 @@ class ConsistencyTracker:
         # Tables may lag behind their source unless a stream joins them. `is_of_views` finds the
         # views, and the steps that store or send their input.
         self._merges = topology.may_lag and any(
-            is_of_views(topology, node, has_pages=True) for node in topology.stateful(topic)
+            is_of_views(topology, node) for node in topology.stateful(topic)
         )
         """Whether it passes over points while records wait. A view takes about as long for one
         transaction as for a thousand."""

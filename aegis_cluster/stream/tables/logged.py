@@ -15,13 +15,6 @@ LOG_HEADER: Final = b"H"
 LOG_PAGES: Final = b"L"
 LOG_ONLY: Final = b"P"
 """The tags of a step's entries. The last one says that a captured table has no other rows."""
-HAS_PAGES: Final = b"\xff\xffpages"
-"""The key that a task has once its state may have pages."""
-PAGES_GUARD: Final = {"32767": "inputs of views: pages of release 0.6"}
-"""An extra entry in such a task's saved list of steps.
-
-Release 0.5 then refuses the state instead of finding no rows.
-"""
 
 
 def views_of(topology: Topology, node: Node) -> list[Node]:
@@ -92,14 +85,14 @@ def needs_only_log(topology: Topology, table: Node) -> bool:
     return bool(readers) and readers == log_readers(topology, table)
 
 
-def is_of_views(topology: Topology, node: Node, *, has_pages: bool) -> bool:
+def is_of_views(topology: Topology, node: Node) -> bool:
     """Whether a step is a view, or keeps or sends a log for views."""
     if isinstance(node.spec, CapturedTable):
-        return bool(log_readers(topology, node) if has_pages else views_of(topology, node))
+        return bool(log_readers(topology, node))
     if isinstance(node.spec, View | ViewInput):
         return True
     source = topology.nodes[node.inputs[0].node]
-    return has_pages and (reads_messages(source) or sends_to_view(topology, node))
+    return reads_messages(source) or sends_to_view(topology, node)
 
 
 def reads_messages(node: Node) -> bool:

@@ -169,16 +169,15 @@ def with_feed_waits(topology: Topology, partitions: Mapping[str, int]) -> Topolo
 # ---- streams of changes
 
 
-def with_snapshot_steps(topology: Topology, stored: Collection[str], *, may_add: bool) -> Topology:
+def with_snapshot_steps(topology: Topology, stored: Collection[str]) -> Topology:
     """Add the steps of `snapshots` before the aggregates and lookups of feeds.
 
     stored: the names of the deployed steps. One that began without such a step goes on without it,
         as its other workers do.
-    may_add: whether the cluster's release allows new ones.
     """
 
     def is_wanted(name: str, users: list[Node]) -> bool:
-        are_new = may_add and not any(user.name in stored for user in users)
+        are_new = not any(user.name in stored for user in users)
         return bool(users) and (name in stored or are_new)
 
     copy = _Copy(topology)

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from aegis_cluster.stream.tables.logged import PAGES_GUARD
 from aegis_cluster.wire.values import unpack
 
 if TYPE_CHECKING:
@@ -27,10 +26,10 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node, Topology
 
 PROGRESS: Final = b"\xff\xffrebuild"
-DOWNGRADE_GUARD: Final = {"rebuild": "a rebuild of release 0.5: unfinished"}
-"""An extra entry in a task's saved list of steps ("labels"), so that release 0.4 refuses it."""
-DOWNGRADE_GUARDS: Final = {*DOWNGRADE_GUARD, *PAGES_GUARD}
-"""The numbers among a task's labels that are no steps."""
+REBUILDING: Final = {"rebuild": "unfinished"}
+"""An extra entry in a task's saved list of steps ("labels"), by which other workers see that."""
+NO_STEPS: Final = {*REBUILDING, "32767"}
+"""The entries among a task's labels that are no steps. Releases 0.6 and 0.7 mark views so."""
 
 
 class Load(msgspec.Struct):
@@ -149,7 +148,7 @@ class Rebuild:
 
 def has_guard(saved: bytes) -> bool:
     """Whether a task's saved progress is from within a rebuild."""
-    return DOWNGRADE_GUARD.keys() <= {*unpack(saved)[3]}
+    return REBUILDING.keys() <= {*unpack(saved)[3]}
 
 
 def is_final(topology: Topology, output: Node) -> bool:

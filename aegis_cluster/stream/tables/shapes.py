@@ -12,7 +12,6 @@ from aegis_cluster.basics.text.hints import hint_with_choices
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.schemas.catalog import ONLY_SIGNALS, POSTGRES, SQLITE, Column
 from aegis_cluster.stream.aggregates import Avg, Count, Max, Min, Sum, Together
-from aegis_cluster.stream.common.declared import MOMENT
 from aegis_cluster.stream.node_specs import Repartition, Source, WriteTable
 from aegis_cluster.stream.sinks.table_sink import check_name
 from aegis_cluster.stream.tables import column_types, logged, specs
@@ -21,7 +20,6 @@ from aegis_cluster.stream.topology import NodeOutput
 
 if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog, CatalogTable
-    from aegis_cluster.stream.tables.captured import TableReadPlan
     from aegis_cluster.stream.topology import Node, Topology
 
 COMPUTED_KEY: Final = "a function"
@@ -388,32 +386,6 @@ def _of_view(view: specs.View, results: Sequence[Field]) -> Shape:
     return Shape(
         fields, True, key or (Field(Column(specs.GENERATED_KEY, "text"), POSTGRES),), is_typed=True
     )
-
-
-def steps_with_types(topology: Topology, readings: Mapping[int, TableReadPlan]) -> list[str]:
-    """Return the steps that may order or add texts with a declared type, such as enums.
-
-    readings: the columns and text types of the captured tables, by node. Dates and timestamps
-    (`MOMENT`) do not count.
-    """
-    typed = {
-        number: {name for name, (kind, _) in reading.types.items() if kind != MOMENT}
-        for number, reading in readings.items()
-    }
-    plain = {name for reading in readings.values() for name in reading.columns}.difference(
-        *typed.values()
-    )
-    reached = {number for number, names in typed.items() if names}
-    steps = []
-    for node in topology.nodes:
-        if any(port.node in reached for port in node.inputs):
-            reached.add(node.number)
-            aggregate = getattr(node.spec, "aggregate", None)
-            parts = aggregate.parts.values() if isinstance(aggregate, Together) else [aggregate]
-            read = (part._by for part in parts if isinstance(part, Sum | Avg | Min | Max))  # noqa: SLF001
-            if not all(isinstance(by, str) and by in plain for by in read):
-                steps.append(node.name)
-    return steps
 
 
 def _in_words(fields: Sequence[Field]) -> str:

@@ -1,8 +1,6 @@
 """Implements the steps that keep the inputs of views, each in an `InputLog`.
 
-Release 0.5 stores each row by itself. Until the cluster's upgrade is finalized (`may_write_pages`)
-these steps still do that, and their logs are temporary. Afterwards they move such rows into their
-logs, once.
+Release 0.5 has stored each row by itself. These steps move such rows into their logs, once.
 
 The table is indirect if its rows come from several parts, such as partitions, or are keyed by a
 replica identity. A row's origin is then its part and record key.
@@ -47,7 +45,6 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
     from aegis_cluster.stream.topology import Node
     from aegis_cluster.stream.views.sources import SharedTable
-    from aegis_cluster.stream.views.workspace import ScratchStore
     from aegis_cluster.wire.records import RecordColumns
 
 _MESSAGE_BYTES: Final = 200
@@ -59,13 +56,10 @@ _PLAIN_KEYS: Final = ("SMALLINT", "INTEGER", "BIGINT", "VARCHAR")
 class LogReaders(Protocol):
     """The part of `ViewSet` that these steps use."""
 
-    @property
-    def scratch(self) -> ScratchStore: ...
     def reads(self, given: LoggedStep) -> bool: ...
     def current_table(self, given: LoggedStep) -> SharedTable | None: ...
     def replacing_damage(self) -> AbstractAsyncContextManager[None]: ...
     async def catch_up(self) -> None: ...
-    def store_pages(self) -> None: ...
 
 
 class LoggedStep(Step):
@@ -81,13 +75,7 @@ class LoggedStep(Step):
     @cached_property
     def log(self) -> InputLog:
         state = self.context.state
-        store = state if self.context.may_write_pages else self._views.scratch
-        return InputLog(store, state.prefix_of(self.node.number, b""))
-
-    def discard_log(self) -> None:
-        """Let the next `prepare` begin another log."""
-        vars(self).pop("log", None)
-        self._is_prepared = False
+        return InputLog(state, state.prefix_of(self.node.number, b""))
 
     async def prepare(self) -> None:
         """Begin a new log with the rows that are stored one by one."""
@@ -100,8 +88,7 @@ class LoggedStep(Step):
                 self.log.add(stored)
                 await self.context.spill()
             self.log.flush()
-        if self.context.may_write_pages:
-            await self._delete_rows()
+        await self._delete_rows()
 
     def flush(self) -> None:
         super().flush()
@@ -249,7 +236,7 @@ class LoggedTableStep(LoggedStep, CapturedStep):
     def __init__(self, node: Node, context: Context, views: LogReaders) -> None:
         super().__init__(node, context, views)
         self.source = ViewSource(node.spec.feed, node.spec.table)
-        self.needs_rows = not (context.may_write_pages and needs_only_log(context.topology, node))
+        self.needs_rows = not needs_only_log(context.topology, node)
 
     # ---- changes
 

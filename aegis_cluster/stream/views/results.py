@@ -51,9 +51,7 @@ class ResultStep(QueriedStep):
         self.checksum: int | None = checksum and int.from_bytes(checksum)
 
     def flush(self) -> None:
-        if (
-            self.context.may_write_pages and self.has_result
-        ):  # release 0.5 would let it become wrong
+        if self.has_result:
             checksum = None if self.checksum is None else self.checksum.to_bytes(8)
             self._state.replace(self._prefix(_SUMMARY), pack([checksum, self._count]))
 

@@ -280,7 +280,7 @@ class ViewStep(ResultStep):
             else:
                 raise ProcessingFailed(
                     f"View {self.node.name} needs the catalog of feed {source.topic}. Start its"
-                    " connector with this release on a finalized cluster.",
+                    " connector.",
                     step=self.node.name,
                 )
         return ViewReading(self._view, inputs)

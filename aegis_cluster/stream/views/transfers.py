@@ -5,7 +5,7 @@ sends these through a repartition topic. The pages of a captured table form one 
 transaction boundary of the database. The view waits for the end of a transfer, so it never shows a
 table that is only partly loaded.
 
-Release 0.5 sends single rows instead, as does this one until the cluster's upgrade is finalized.
+The repartition topic may also hold single rows, which release 0.5 has sent.
 """
 
 from __future__ import annotations
@@ -16,14 +16,13 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from aegis_cluster.limits import KIB
-from aegis_cluster.stream.stores.state import key_bytes, split_key
-from aegis_cluster.stream.tables.base import RESULTS_TAG, LiveStep, entries
+from aegis_cluster.stream.stores.state import split_key
+from aegis_cluster.stream.tables.base import LiveStep, entries
 from aegis_cluster.stream.tables.output import SENT_ROWS
 from aegis_cluster.stream.topology import NodeOutput
 from aegis_cluster.stream.views import changes
 from aegis_cluster.stream.views.input_log import LogPosition, Page, numbered
 from aegis_cluster.stream.views.input_steps import LoggedStep, LogReaders
-from aegis_cluster.wire.values import pack_record
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.common.columns import Columns
@@ -116,8 +115,6 @@ class ViewInputStep(LoggedStep):
         self.source = view.spec.sources[view.inputs.index(NodeOutput(node.number))]
 
     async def process(self, batch: Columns, index: int) -> None:
-        if not self.context.may_write_pages and bytes in map(type, batch.values):
-            self._views.store_pages()  # the sender has started after the upgrade was finalized
         await self.prepare()
         records = zip(batch.keys, batch.values, strict=True)
         for is_transfer, run in groupby(records, self._is_of_transfer):
@@ -126,10 +123,6 @@ class ViewInputStep(LoggedStep):
                     self._receive(sender, value)
             else:
                 self.log.add(self._as_changes(*zip(*run, strict=True)))
-        if not self.context.may_write_pages:
-            names = [self._tagged(RESULTS_TAG) + key_bytes(key) for key in batch.keys]
-            rows = [None if row is None else pack_record(row) for row in batch.values]
-            self.context.state.replace_many(names, rows)
 
     def _is_of_transfer(self, record: tuple[Any, Any]) -> bool:
         return bool(self.source.table) and type(record[1]) is bytes

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import duckdb
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.views.inputs import Input
     from aegis_cluster.stream.views.query_plan import QueryPlan
     from aegis_cluster.stream.views.sources import SharedTable
-    from aegis_cluster.stream.views.workspace import ScratchStore, Workspace
+    from aegis_cluster.stream.views.workspace import Workspace
 
 LOG = logging.getLogger(__name__)
 STAGED_ROWS_MAX: Final = 250_000
@@ -117,11 +117,6 @@ class ViewSet:
         assert self._context.workspace is not None
         return self._context.workspace
 
-    @cached_property
-    def scratch(self) -> ScratchStore:
-        """The store for logs that may not be in the task's state yet."""
-        return self.workspace.scratch()
-
     @property
     def _inputs(self) -> list[LoggedStep]:
         read = [given for step in self.steps for given in step.inputs]
@@ -145,17 +140,6 @@ class ViewSet:
             is_copy = self._context.rebuild.is_suspended
             (self._database.destroy if is_copy else self._database.close)()
             self._database = None
-        if "scratch" in vars(self):
-            self.scratch.close()
-            del self.scratch
-
-    def store_pages(self) -> None:
-        """Replace the temporary logs by logs in the task's state."""
-        self.close()
-        self.rearrange()
-        self._context.may_write_pages = True
-        for given in self._inputs:
-            given.discard_log()
 
     async def in_thread(self, work: Callable[..., Any], *arguments: Any) -> Any:
         """Use the database. Raises the errors of `explained`."""

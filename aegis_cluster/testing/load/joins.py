@@ -18,7 +18,6 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster import versions
 from aegis_cluster.errors import AegisError
 from aegis_cluster.stream import Count, StreamProcessor
 from aegis_cluster.stream.runtime import task
@@ -56,12 +55,6 @@ class Joins(Workload):
         for topic in (ROWS, ORDERS):
             await engine.create_topic(topic, partitions=self.rng.choice((1, 2)))
         await engine.create_topic(JOINED)
-        self._is_ordered = versions.supports_feature(
-            versions.HELD_RECORDS, engine.cluster.metadata.release
-        )
-        """False in a cluster that still writes an older release's formats: each order only has to
-        be joined once.
-        """
         self._counts_rows = self.rng.random() < 0.3
         """Whether the table is an aggregate, behind a repartition topic of its own."""
         self._commit_interval = self.rng.choice(("50ms", "300ms"))
@@ -123,7 +116,7 @@ class Joins(Workload):
         numbers = Counter(number for number, _ in results)
         if numbers != Counter(order.value["number"] for order in orders):
             self.report_violation(f"orders were not joined once each: {numbers}")
-        elif self._is_ordered:
+        else:
             self._check(dict(results), rows, orders)
         self.counts["orders"] = len(orders)
 

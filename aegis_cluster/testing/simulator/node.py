@@ -162,7 +162,7 @@ class SimulatedNode(Machine):
         lost = self.disk
         self.disk = new_disk()
         self.member = self._next_member()
-        self.finalized = versions.FIRST  # until it has joined, and reads the cluster's release
+        self.finalized = versions.FLOOR  # until it has joined, and reads the cluster's release
         self.settled = {}
         self.older = {}
         self.book = None

@@ -47,8 +47,8 @@ class PartitionProgress(Message):
     position: all messages below it are settled.
     ahead: number of settled messages above it.
     lost_unread, lost_open, lost_parked: messages below the start in the request that were never
-        delivered, were to be delivered again, or are parked. Nodes before release 0.3 send none.
-    lowest: the lowest offset that is unfinished or parked; since release 0.6.
+        delivered, were to be delivered again, or are parked.
+    lowest: the lowest offset that is unfinished or parked.
     backlog_from: with workflows that have begun, the lowest offset of other unfinished messages.
     """
 
@@ -58,7 +58,7 @@ class PartitionProgress(Message):
     unsettled: Number
     parked: Number
     replayed: Number
-    lost_unread: Number | None = None
+    lost_unread: Number = 0
     lost_open: Number = 0
     lost_parked: Number = 0
     lowest: Number | None = None
@@ -133,7 +133,7 @@ class SubscriptionState(Message):
     skipped: lost messages that consumers have settled.
     limits: the names of the limits that hold messages back.
     running: the oldest first.
-    taken_back: grows with each replay of dead letters. Nodes before release 0.4 send neither.
+    taken_back: grows with each replay of dead letters.
     has_tasks: the queue keeps the states of its topic's tasks.
     declined: the most frequent reasons why workers cannot take waiting tasks, with their counts.
     """

@@ -95,18 +95,8 @@ class QueueSettings(Message):
     paused: bool = False
 
     @property
-    def needs_controls(self) -> bool:
-        """Whether it has a rule that releases before `versions.QUEUE_CONTROLS` lack."""
-        return self.keep_unfinished or self.paused
-
-    @property
     def is_limited(self) -> bool:
         return bool(self.limit or self.limit_per_key or self.rate_limit or self.rate_limit_per_key)
-
-    @property
-    def needs_tasks(self) -> bool:
-        """Whether it has a rule that releases before `versions.TASKS` lack."""
-        return self.is_limited or self.result_ttl_ms != TASK_RESULT_MS_DEFAULT
 
     @property
     def keyed(self) -> bool:
@@ -251,7 +241,7 @@ class DeliveredRun(Range):
     tries: Number = 0
 
     def __post_init__(self) -> None:
-        if self.deliveries < 0:  # nodes of release 0.1 do not send it
+        if self.deliveries < 0:
             self.deliveries = self.count
 
 
@@ -291,7 +281,7 @@ class PollReply(Message):
     has_tasks: the queue keeps the states of its topic's tasks.
     cancelled: tasks that the consumer must not begin, or has to interrupt; it confirms that with
         `CANCELLATION_SEEN`.
-    waited_ms: how long the poll has waited. Nodes before release 0.6 do not say so.
+    waited_ms: how long the poll has waited.
     """
 
     reading: tuple[Number, ...]
@@ -350,7 +340,7 @@ class PollSubscription(ConsumerRequest[PollReply]):
     whole: bool = False
 
     def __post_init__(self) -> None:
-        if self.asked < 0:  # clients of release 0.1 do not send it
+        if self.asked < 0:
             self.asked = self.want
 
 

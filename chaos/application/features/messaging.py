@@ -90,7 +90,7 @@ class Queue(Feature):
         return [(number, "parcels" if number % 5 else "dead") for number, _ in self.inputs()]
 
     def reset(self) -> None:
-        self.aegis("subscription reset orders packers --to earliest")
+        self.aegis("queue reset orders packers --to earliest")
 
     def stop(self) -> None:
         super().stop()

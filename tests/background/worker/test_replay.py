@@ -17,8 +17,6 @@ from aegis_cluster.broker.subscriptions.commands import (
 )
 from aegis_cluster.broker.subscriptions.table import SubscriptionTable
 from aegis_cluster.client.subscriptions import letter_headers
-from aegis_cluster.errors import UnsupportedVersion
-from aegis_cluster.testing import simulated
 from aegis_cluster.wire.messages.subscriptions import Period
 from tests.background.worker.helpers import DEAD, with_jobs, work_off
 
@@ -202,14 +200,3 @@ def test_the_error_survives_its_worker_and_all_nodes(world):
     assert [letter.error for letter in with_jobs(world, [1], work, **RULES)] == [
         "KeyError: 'price'"
     ]
-
-
-def test_before_finalize_letters_have_errors_and_cannot_be_replayed():
-    async def work(_, jobs):
-        await work_off(jobs, fails)
-        with pytest.raises(UnsupportedVersion, match="finalize"):
-            await jobs.replay_dead_letters()
-        return [letter.error for letter in await jobs.dead_letters()]
-
-    with simulated(finalized=2) as world:
-        assert with_jobs(world, [1], work, **RULES) == ["ValueError: odd"]

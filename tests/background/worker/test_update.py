@@ -63,7 +63,7 @@ def test_the_command(tmp_path, capsys):
     with sync.StreamingEngine.open(tmp_path) as engine:
         engine.create_topic("t")
         engine.persistent_subscription("t", "q", **FIRST).poll(timeout=0)
-    update = ["subscription", "update", "t", "q", "--json", "--bootstrap", str(tmp_path)]
+    update = ["queue", "update", "t", "q", "--json", "--bootstrap", str(tmp_path)]
     assert [aegis(update), aegis([*update, "--max-deliveries", "many"])] == [2, 2]
     assert aegis([*update, "--max-deliveries", "unlimited", "--no-dead-letter"]) == 0
     shown = json.loads(capsys.readouterr().out)

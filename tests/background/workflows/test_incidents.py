@@ -12,7 +12,6 @@ from aegis_cluster import Background, SignalTimeout, StreamingEngine, TaskFailed
 from aegis_cluster.broker.api.table_sizes import table_sizes
 from aegis_cluster.broker.subscriptions.workflows import requests, suspending
 from aegis_cluster.client.connection.retries import retry_transient
-from aegis_cluster.errors import UnsupportedVersion
 from aegis_cluster.storage.types import StoreLimits
 from aegis_cluster.testing import simulated
 from chaos.age.environment import DAY_S, Life
@@ -341,23 +340,6 @@ def test_a_planted_race_is_found(mistake, test):
         return None
 
     assert_found(mistake, fails)
-
-
-def test_a_cluster_that_is_not_finalized_says_so():
-    async def test(site):
-        async def flow(job, _):
-            with suppress(Exception):
-                await job.step("charge", site.note, "charge")
-
-        site.start(flow, max_deliveries=1)
-        task = await site.enqueue()
-        with pytest.raises(TaskFailed, match=r"Durable steps cannot be stored.*cluster finalize"):
-            await task.result()
-        with pytest.raises(UnsupportedVersion, match="Signals cannot be stored"):
-            await task.signal("go")
-        assert (await task.steps(), site.ran) == ([], [])
-
-    play(test, finalized=6)
 
 
 def test_a_year_passes_with_short_retention_and_a_failover_each_month():

@@ -7,11 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from aegis_cluster.broker.api.table_sizes import table_sizes
 from aegis_cluster.broker.events.table import EventStateMachine
 from aegis_cluster.broker.maintenance import scavenging
 from aegis_cluster.broker.reconcile import snapshot_transfer
-from aegis_cluster.errors import CorruptLog, NotLeader, NotReady, Throttled
+from aegis_cluster.errors import CorruptLog, NotLeader, NotReady
 from aegis_cluster.storage.files.runs import parse_run_name, run_path
 from aegis_cluster.testing.knobs import TINY_CACHE, patched
 from aegis_cluster.testing.simulator.watch import content_of
@@ -85,30 +84,6 @@ def damage_first_run(store: Store, host) -> None:
     ref = saved_runs(store, host)[0]
     path = run_path(host.partition(store.log_id).log.directory, ref.number)
     host.disk.flip_bit(path, 5)
-
-
-def test_a_full_store_takes_deletions_and_moves_to_the_disk_after_finalize() -> None:
-    store = Store()
-    host = store.client.host
-    host.partition(store.log_id).state.of(EventStateMachine)._streams_max = STREAMS
-    fill(store)
-    refused = store.append(["new", NO_STREAM, ids(100)])
-    assert isinstance(refused, Throttled)
-    assert "aegis cluster finalize" in str(refused)
-    assert isinstance(store.append(["$$new", ANY, ids(101), {DELETED: True}]), Throttled)
-    assert store.append([f"$$s{STREAMS - 1}", ANY, ids(102), {DELETED: True}]) == [[0, 0]]
-    assert saved_runs(store, host) == ()
-    assert not run_numbers(store, host)
-
-    finalize(store.cluster)
-    store.cluster.tick(100)
-    sizes = table_sizes(host.alive.env)
-    assert sizes["event_rows_in_memory"] < 20 < STREAMS < sizes["event_rows_on_disk"]
-    assert store.append(["new", NO_STREAM, ids(100)]) == [[0, 0]]
-    refs = saved_runs(store, host)
-    assert {ref.number for ref in refs} == run_numbers(store, host) != set()
-    restart(store, host)
-    check_as_leader(store, host, STREAMS - 1)
 
 
 @pytest.mark.parametrize("seed", range(2))

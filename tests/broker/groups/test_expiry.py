@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from aegis_cluster import StreamingEngine, versions
+from aegis_cluster import StreamingEngine
 from aegis_cluster.broker.groups.commands import CODEC, ChangeMembers, MarkGroupEmpty
 from aegis_cluster.broker.groups.table import GroupTable
 from aegis_cluster.testing import simulated
@@ -99,17 +99,14 @@ def test_a_group_with_offsets_in_an_open_transaction_stays():
         world.run(main())
 
 
-@pytest.mark.parametrize(
-    "options", [{"retention_s": None}, {"finalized": versions.UNUSED_GROUPS.since - 1}]
-)
-def test_nothing_expires_by_default_or_before_finalize(options):
+def test_nothing_expires_by_default():
     async def main():
         async with StreamingEngine.connect(world.bootstrap) as engine:
             await use(engine, "g")
             await asyncio.sleep(2 * RETENTION_S)
             assert await groups(engine) == {"g"}
 
-    with cluster(**options) as world:
+    with cluster(retention_s=None) as world:
         world.run(main())
 
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from aegis_cluster import StreamingEngine, versions
+from aegis_cluster import StreamingEngine
 from aegis_cluster.broker.groups import forgetting
 from aegis_cluster.broker.groups.commands import CODEC, ForgetTopics
 from aegis_cluster.broker.groups.positions import CommittedOffset, Positions, pack
@@ -38,10 +38,7 @@ def remembered(world):
     ]
 
 
-@pytest.mark.parametrize("finalized", [versions.FORGOTTEN_TOPICS.since - 1, versions.NEWEST])
-def test_every_replica_forgets_a_deleted_topic_once_the_cluster_is_finalized(
-    finalized, monkeypatch
-):
+def test_every_replica_forgets_a_deleted_topic(monkeypatch):
     async def main():
         async with StreamingEngine.connect(world.bootstrap) as engine:
             for topic in both:
@@ -52,10 +49,6 @@ def test_every_replica_forgets_a_deleted_topic_once_the_cluster_is_finalized(
                     await (await anext(messages)).ack()
             await engine.delete_topic("goes")
             await asyncio.sleep(2)
-            if finalized < versions.NEWEST:
-                assert remembered(world) == [(both, both)] * 3
-                await engine.cluster.finalize("", engine.deadline(10))
-                await asyncio.sleep(2)
             assert remembered(world) == [({"stays"}, both)] * 3
             monkeypatch.setattr(forgetting, "EVERY_MS", 500)
             async with engine.subscribe("stays", group="g"):
@@ -63,7 +56,7 @@ def test_every_replica_forgets_a_deleted_topic_once_the_cluster_is_finalized(
             assert remembered(world) == [({"stays"}, {"stays"})] * 3
 
     both = {"goes", "stays"}
-    with simulated(1, finalized=finalized) as world:
+    with simulated(1) as world:
         world.run(main())
 
 

@@ -121,22 +121,18 @@ def test_nothing_changes_without_consent(recover, monkeypatch):
     played(test, 3)
 
 
-@pytest.mark.parametrize("release", [versions.RECOVERIES.since - 1, versions.RECOVERIES.since])
-def test_one_survivor_finalizes_skips_offsets_and_makes_new_topics(recover, release):
-    """It finalizes only as far as it has to, since survivors may run the previous release."""
-
+def test_one_survivor_skips_offsets_makes_new_topics_and_keeps_its_way_back(recover):
     async def test(world, engine, holders):
         await lose(holders[1:])
-        plan, _ = await recover(world, skip=3 * 2**30)
-        assert plan["finalizes"] == (release < versions.RECOVERIES.since)
+        await recover(world, skip=3 * 2**30)
         assert (await engine.publish("t", 3)).offset == 3 + 3 * 2**30
         assert await stored(engine) == [0, 1, 2, 3]
         await engine.create_topic("new")
         async with engine.subscribe("t", group="g", start="earliest") as messages:
             assert [(await anext(messages)).payload for _ in range(4)] == [0, 1, 2, 3]
-        assert holders[0].finalized == versions.RECOVERIES.since
+        assert holders[0].finalized == versions.PREVIOUS
 
-    played(test, 3, finalized=release)
+    played(test, 3, finalized=versions.PREVIOUS)
 
 
 def test_event_stores_and_kafkas_readers_pass_over_skipped_offsets(recover):

@@ -20,7 +20,7 @@ def offset_for(cluster, time_ms):
 
 def set_configs(cluster, configs):
     settings = cluster.engine.describe_topic(TOPIC).settings
-    changes = changes_for(TOPIC, settings, configs, stores=True)
+    changes = changes_for(TOPIC, settings, configs)
     client = cluster.inner.cluster
     cluster.call(
         lambda: client.alter_topic(
@@ -69,7 +69,7 @@ def test_its_configs_make_a_tiered_topic_whose_tiers_have_offsets(cluster):
 
 def test_a_local_retention_has_no_effect_and_no_new_format_until_remote_storage_is_on():
     def changed(settings, configs):
-        return settings_with(settings, changes_for(TOPIC, settings, configs, stores=True))
+        return settings_with(settings, changes_for(TOPIC, settings, configs))
 
     waiting = changed(DEFAULTS, {"local.retention.bytes": "5000"})
     assert len(settings_to_fields(waiting)) == 8

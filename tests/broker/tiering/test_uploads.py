@@ -10,7 +10,7 @@ from aegis_cluster import Offset
 from aegis_cluster.broker.maintenance import retention
 from aegis_cluster.broker.tiering import planning, writers
 from aegis_cluster.client.connection.leaders import ask_partition
-from aegis_cluster.errors import AegisError, InvalidTopic, UnsupportedVersion
+from aegis_cluster.errors import AegisError, InvalidTopic
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.object_store import SimulatedStore, StoreFaults
 from aegis_cluster.testing.simulator.scheduler import SECOND
@@ -312,8 +312,3 @@ def test_a_topic_with_remote_records_is_never_compacted(cluster):
 def test_a_cluster_without_remote_storage_refuses_it():
     with simulated() as world, pytest.raises(InvalidTopic, match="cluster up --remote-storage"):
         SimulatedBroker(world).engine.create_topic(TOPIC, local_retention="1d")
-
-
-def test_it_waits_for_finalize():
-    with simulated(finalized=6) as world, pytest.raises(UnsupportedVersion, match="finalize"):
-        TieredCluster(world).engine.create_topic(TOPIC, local_retention="1d")

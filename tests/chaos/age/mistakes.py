@@ -107,7 +107,7 @@ def tombstones_never_expire(patch):
 
 
 def a_compacted_topic_grows_with_every_write(patch):
-    patch.setattr(Compaction, "_shrinks", False)
+    patch.setattr(Compaction, "_shrinking", lambda *_: None)
 
 
 def the_files_of_deleted_topics_stay(patch):

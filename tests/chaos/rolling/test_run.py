@@ -9,7 +9,6 @@ import pytest
 from aegis_cluster import versions
 from chaos.processes.checks import Verdict
 from chaos.processes.run import describe
-from chaos.rolling.programs import PREVIOUS, released
 from chaos.rolling.run import Run
 from chaos.rolling.schedule import Turn
 
@@ -29,26 +28,13 @@ TURNS = [
 ]
 
 
-@pytest.mark.release
-@pytest.mark.parametrize(
-    ("keys", "clients"),
-    [(False, versions.FIRST_PROGRAM), pytest.param(True, PREVIOUS, marks=pytest.mark.versions)],
-)
+@pytest.mark.parametrize("keys", [True, pytest.param(False, marks=pytest.mark.release)])
 def test_a_rolling_upgrade_loses_and_repeats_nothing_and_then_refuses_old_nodes(
-    keys: bool, clients: str, old: Program, tmp_path: Path
+    keys: bool, old: Program, tmp_path: Path
 ) -> None:
     reported: list[str] = []
     # The time of a write depends on the machine's load, so only the command checks a short limit.
-    run = Run(
-        5,
-        TURNS,
-        old,
-        tmp_path / "run",
-        reported.append,
-        gap_max_s=60.0,
-        keys=keys,
-        old_client=released(clients),
-    )
+    run = Run(5, TURNS, old, tmp_path / "run", reported.append, gap_max_s=60.0, keys=keys)
     rolled, judgements = run.run()
     print(*reported, rolled.longest_gap(), sep="\n")  # noqa: T201
     assert [

@@ -30,12 +30,8 @@ def plan() -> Plan:
     return Plan(faults={"kill": 2, "power": 1, "cut_leader": 1}, safety_us=4 * SECOND)
 
 
-@pytest.mark.parametrize(
-    ("start", "end"),
-    [*((versions.PREVIOUS, end) for end in sorted(set(ENDS))), (versions.FIRST, "finalized")],
-)
-def test_a_simulated_upgrade_ends_with_the_expected_releases(start, end, monkeypatch) -> None:
-    monkeypatch.setattr(simulated, "NEVER_FINALIZED_SHARE", float(start < versions.PREVIOUS))
+@pytest.mark.parametrize("end", sorted(set(ENDS)))
+def test_a_simulated_upgrade_ends_with_the_expected_releases(end, monkeypatch) -> None:
     monkeypatch.setattr(simulated, "ENDS", (end,))
     monkeypatch.setattr(simulated, "EARLY_SHARE", 0.0)
     run = RolledSimulation(7, plan())
@@ -43,7 +39,7 @@ def test_a_simulated_upgrade_ends_with_the_expected_releases(start, end, monkeyp
     assert report.verdict is Verdict.OK, report.problems
     releases = {node.release for node in run.nodes}
     finalized = {node.finalized for node in run.nodes}
-    assert finalized == {versions.NEWEST if end == "finalized" else start}
+    assert finalized == {versions.NEWEST if end == "finalized" else versions.PREVIOUS}
     assert end == "mixed" or releases == {OLD if end == "taken back" else versions.PROGRAM}
     assert sum("it gets the program of" in act for act in report.acts) > 2
 

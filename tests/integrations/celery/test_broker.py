@@ -168,14 +168,7 @@ def test_a_busy_worker_hoards_nothing_of_its_other_queues(run):
     run(work)
 
 
-@pytest.mark.parametrize("is_finalized", [True, False])
-def test_a_large_task_with_a_priority_can_be_retried_later(run, caplog, monkeypatch, is_finalized):
-    async def cannot(_):
-        return False
-
-    if not is_finalized:
-        monkeypatch.setattr(LargeValues, "can_split", cannot)
-
+def test_a_large_task_with_a_priority_can_be_retried_later(run):
     async def work(broker):
         eta = from_ms(now_ms()) + timedelta(seconds=1)
         name = "x" * 4_100_000
@@ -185,7 +178,6 @@ def test_a_large_task_with_a_priority_can_be_retried_later(run, caplog, monkeypa
         assert list(map(len, consumer.seen)) == [len(name)]
 
     run(work)
-    assert ("The task big loses its priority" in caplog.text) is not is_finalized
 
 
 def test_a_message_of_any_size_arrives_and_leaves_no_chunks(run):

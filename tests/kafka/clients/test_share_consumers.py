@@ -86,13 +86,13 @@ def test_librdkafka_accepts_releases_and_rejects_and_our_commands_show_it(kafka_
     with worker(cluster) as first, worker(cluster) as second:
         work([first, second], handle, lambda: seen.total() == 33 and queue_of(cluster).parked)
         assert seen == dict.fromkeys(range(30), 1) | {0: 3, 1: 2}
-        (listed,), _ = json.JSONDecoder().raw_decode(aegis("subscription list --json"))
+        (listed,), _ = json.JSONDecoder().raw_decode(aegis("queue list --json"))
         assert (listed["topic"], listed["name"], listed["parked"]) == ("jobs", "workers", 1)
-        assert "rdkafka@127.0.0.1" in aegis("subscription describe jobs workers")
+        assert "rdkafka@127.0.0.1" in aegis("queue describe jobs workers")
         assert "aegis queue describe jobs workers" in aegis("group describe workers")
         for kind in ("subscription", "group"):
             assert "1 message is parked" in aegis(f"explain {kind} workers --watch 1ms")
-        aegis("subscription replay jobs workers")
+        aegis("queue replay jobs workers")
         replayed, both = [], [first, second]  # the waiting fetch of either may get it
         work(both, lambda n, _: replayed.append(n) or AcknowledgeType.ACCEPT, lambda: replayed)
     assert (replayed, lag_of(cluster), queue_of(cluster).parked) == ([0], 0, 0)

@@ -22,7 +22,6 @@ from aegis_cluster.kafka.messages.security import SaslAuthenticateRequest, SaslH
 from aegis_cluster.kafka.metadata import SEARCHES_MAX
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.supervisor import SimulatedSupervisor
-from aegis_cluster.wire.descriptions import Listener
 from tests.kafka.guarded import GuardedBroker
 from tests.kafka.test_failures import conversation, create_orders
 
@@ -99,27 +98,6 @@ def test_clients_find_all_brokers_and_follow_a_failover_while_the_view_is_down(m
     with simulated(1) as world:
         world.run(main())
     assert not asked
-
-
-def test_the_addresses_come_from_the_view_until_finalize_and_are_never_missing(monkeypatch):
-    async def main():
-        await asyncio.sleep(2)
-        indexes = [table.index for table in tables(world)]
-        assert await brokers_of("node-1") == ALL
-        await asyncio.sleep(3)
-        assert registered(world) == {None}
-        assert [table.index for table in tables(world)] == indexes, "nobody registers again"
-        break_view(monkeypatch)
-        async with StreamingEngine.connect(world.bootstrap) as engine:
-            await engine.cluster.finalize("", engine.deadline(10))
-        for _ in range(30):
-            assert await brokers_of("node-1") == ALL
-            await asyncio.sleep(0.1)
-        assert registered(world) == {(Listener("", host, 9092),) for host in ALL.values()}
-        assert await brokers_of("node-2") == ALL
-
-    with simulated(1, finalized=2) as world:
-        world.run(main())
 
 
 def test_a_node_without_a_gateway_has_one_stand_in_until_it_gets_a_gateway():

@@ -7,8 +7,6 @@ from datetime import UTC, datetime
 import pytest
 from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, Consumer, Producer, TopicPartition
 
-from aegis_cluster.errors import ConfigError
-from aegis_cluster.kafka.admin.topic_settings import DEFAULTS, changes_for
 from aegis_cluster.wire.batch import decode_batch, with_append_time
 from aegis_cluster.wire.rewrite import with_records
 from tests.kafka.requests import batch, create, offset_at, produce, produced
@@ -62,9 +60,3 @@ def test_compaction_keeps_the_append_time():
     stamped = with_append_time(batch(b"1", b"2", times=[5, 9]), 7_000)
     (kept,) = decode_batch(with_records(stamped, decode_batch(stamped)[1:]))
     assert (kept.offset, kept.timestamp_ms, kept.value) == (1, 7_000, b"2")
-
-
-@pytest.mark.parametrize("configs", [STAMPED, {"min.compaction.lag.ms": "5"}])
-def test_a_cluster_that_cannot_store_a_promise_refuses_it(configs):
-    with pytest.raises(ConfigError, match="aegis cluster finalize"):
-        changes_for("stamped", DEFAULTS, configs, stores=False)

@@ -10,7 +10,6 @@ import lz4.frame
 import pytest
 from kafka.record.memory_records import MemoryRecords
 
-from aegis_cluster import limits, versions
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.admin.topic_settings import DEFAULTS, changes_for, write_rules
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
@@ -28,9 +27,9 @@ HOUR_MS = 3_600_000
 every_codec = pytest.mark.parametrize("codec", CODEC_OF_NAME)
 
 
-def checked(batch, configs=None, version=9, release=versions.NEWEST):
-    settings = settings_with(DEFAULTS, changes_for("t", DEFAULTS, configs or {}, stores=True))
-    return batch_checks.check(batch, write_rules(settings), version, release).batch
+def checked(batch, configs=None, version=9):
+    settings = settings_with(DEFAULTS, changes_for("t", DEFAULTS, configs or {}))
+    return batch_checks.check(batch, write_rules(settings), version).batch
 
 
 def code_for(batch, configs=None, **options):
@@ -178,14 +177,6 @@ def test_more_than_our_readers_unpack_is_too_large(codec, monkeypatch):
     monkeypatch.setattr(batch_checks, "DECOMPRESSED_BYTES_MAX", 100_000)
     assert code_for(around(record(0, bytes(99_900)), codec=codec)) == 0
     assert code_for(around(record(0, bytes(100_000)), codec=codec)) == ErrorCode.MESSAGE_TOO_LARGE
-
-
-def test_more_records_than_release_2_reads_need_a_finalized_cluster(monkeypatch):
-    monkeypatch.setattr(limits, "BATCH_RECORDS_MAX", 1)
-    assert code_for(around(TWO, 2), release=2) == ErrorCode.MESSAGE_TOO_LARGE
-    assert len(decode_batch(checked(around(TWO, 2)))) == 2
-    monkeypatch.setattr(limits, "KAFKA_BATCH_RECORDS_MAX", 1)
-    assert code_for(around(TWO, 2)) == ErrorCode.MESSAGE_TOO_LARGE
 
 
 @pytest.mark.parametrize(

@@ -11,14 +11,11 @@ from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages import groups
 from aegis_cluster.kafka.messages import share as m
 from aegis_cluster.kafka.messages import topics as admin
-from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest
 from aegis_cluster.kafka.share.acknowledging import ACCEPT
 from aegis_cluster.kafka.share.settings import START, start_age_ms
-from aegis_cluster.testing import simulated
-from chaos.kafka.share_member import GROUP, ShareMember
+from chaos.kafka.share_member import GROUP
 from tests.kafka import requests
 from tests.kafka.share.members import Member, offsets, prepare, set_configs, write
-from tests.kafka.simulated_broker import SimulatedBroker
 
 
 def move(wire, topic="t", **starts):
@@ -131,23 +128,3 @@ def test_configs_are_checked_reach_the_queues_and_survive_a_restart(broker, wire
 )
 def test_durations(text, age_ms):
     assert start_age_ms({START: f"by_duration:{text}"}) == age_ms
-
-
-def test_share_groups_begin_with_finalize():
-    with simulated(1, finalized=2) as world:
-        broker = SimulatedBroker(world)
-        with broker.wire("node-1:9092") as wire:
-
-            def offered():
-                features = wire.ask(ApiVersionsRequest()).finalized_features
-                return (
-                    "share.version" in [feature.name for feature in features],
-                    set_configs(wire, auto_offset_reset="earliest"),
-                    ShareMember(wire.ask, "g", "a").beat(["t"]).error_code,
-                )
-
-            assert offered() == (False, *[ErrorCode.UNSUPPORTED_VERSION] * 2)
-            engine = broker.engine._inner
-            broker.call(lambda: engine.cluster.finalize("", engine.deadline(10)))
-            rightly = (True, 0, 0), (True, 0, ErrorCode.NOT_COORDINATOR)
-            broker.wait_until(lambda: offered() in rightly, "they are offered")

@@ -259,10 +259,3 @@ def test_a_higher_quota_ends_a_delay_at_once(cluster):
     assert not task.done()
     limit(cluster, "write", 10**9)
     cluster.finish(task, timeout=2)
-
-
-@in_simulator
-def test_a_client_of_an_earlier_release_is_answered_in_time(cluster, monkeypatch):
-    limit(cluster, "write")
-    monkeypatch.setattr("aegis_cluster.broker.quotas.delays.accepts_delays", lambda _: False)
-    assert 1 < seconds_of(cluster, publish_many) < TIMEOUT_S

@@ -11,11 +11,10 @@ import pytest
 from aegis_cluster import versions
 from aegis_cluster.backup.restore.metadata import table_for
 from aegis_cluster.cluster import acls
-from aegis_cluster.cluster.controller import register_node
 from aegis_cluster.cluster.metadata import CODEC, Finalize, RegisterNode
 from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
 from aegis_cluster.cluster.recovery import new_start
-from aegis_cluster.errors import ConfigError, Refused, UnsupportedVersion
+from aegis_cluster.errors import ConfigError, Refused
 from aegis_cluster.limits import RULES_AT_ONCE_MAX
 from aegis_cluster.security.acl.model import (
     Caller,
@@ -129,16 +128,6 @@ def enforcing(rules):
     applied(table, RegisterNode(NODE))
     applied(table, acls.change_rules(table, rules, [], LOGINS))
     return applied(table, acls.set_mode(table, Mode.ENFORCE, LOGINS))
-
-
-def test_nothing_about_rights_is_stored_before_the_cluster_is_finalized():
-    table = applied(MetadataTable(), Finalize(versions.ACLS.since - 1))
-    with pytest.raises(UnsupportedVersion, match="finalize"):
-        acls.change_rules(table, ADMIN, [], None)
-    with pytest.raises(UnsupportedVersion, match="finalize"):
-        acls.set_mode(table, Mode.AUDIT, None)
-    assert register_node(table, NODE).info.gateway_key == ""
-    assert not {"rights", "rules"} & {chunk[0] for chunk in table.slices()}
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from aegis_cluster.stream.common.declared import text_types, with_types
 from aegis_cluster.stream.tables import base
 from aegis_cluster.stream.tables.captured import CapturedStep, TableReadPlan
 from aegis_cluster.stream.tables.planner import with_repartitions
-from aegis_cluster.stream.tables.shapes import Shapes, steps_with_types
+from aegis_cluster.stream.tables.shapes import Shapes
 from aegis_cluster.stream.topology import Topology
 from aegis_cluster.testing import TopologyTestDriver
 from aegis_cluster.wire.feed_writers import CatalogNote, catalog_note
@@ -234,30 +234,6 @@ def test_mistakes_are_named(build, refusal, warning, partitions):
     refusals = [refusal.text for refusal in shapes.refusals]
     for texts, wanted in ((refusals, refusal), (shapes.warnings, warning)):
         assert [wanted in text for text in texts] == [True] * bool(wanted), texts
-
-
-@pytest.mark.parametrize("partitions", [1, 3])
-@pytest.mark.parametrize(
-    ("aggregate", "is_needed"),
-    [
-        ({"n": Count(), "sum": Sum("id"), "latest": Max("at")}, False),
-        ({"n": Count(), "top": Max("level")}, True),
-        (Avg("took"), True),
-        (Min("made by a map"), True),
-        (Min(lambda row: row["level"]), True),
-    ],
-)
-def test_only_some_aggregates_need_the_types_of_texts(aggregate, is_needed, partitions):
-    columns = {"id": "integer", "at": "date", "level": ("low", "high"), "took": "interval"}
-    catalog = Catalog(POSTGRES, (table("t", columns=columns), table("plain")))
-    app, counts = StreamProcessor(None, "app"), {"shop": partitions}
-    for name in ("t", "plain"):
-        rows = app.table(changes("shop", name)).map(dict)
-        rows.group_by("id").aggregate(aggregate, name=f"of-{name}")
-    topology = with_repartitions(app.topology, counts)
-    tables = Shapes(topology, {"shop": catalog}, counts).tables
-    readings = {number: TableReadPlan.of(catalog, table) for number, table in tables.items()}
-    assert steps_with_types(topology, readings) == ["of-t"] * is_needed
 
 
 def test_the_writer_of_a_feed_reports_which_tables_need_the_catalog():

@@ -11,10 +11,7 @@ from aegis_cluster import StreamingEngine
 from aegis_cluster.cdc import CDCConfig, CDCEngine, MySQLSource, PostgresSource
 from aegis_cluster.cdc.catalog_keeper import CatalogKeeper
 from aegis_cluster.errors import Misuse
-from aegis_cluster.node.directory.identity import write_identity
-from aegis_cluster.node.in_process import new_identity
 from aegis_cluster.schemas.feed_catalog import CatalogReader
-from aegis_cluster.storage.files.disk import RealDisk
 from aegis_cluster.stream import Avg, Count, Max, StreamProcessor, Sum, TableSink, changes
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.cdc.databases import connect, run
@@ -120,34 +117,6 @@ def test_a_feed_without_a_catalog_gets_one_and_its_tables_their_partitions(tmp_p
         create = "CREATE TABLE t (id int PRIMARY KEY) PARTITION BY LIST (id)"
         run(server.dsn, create, "CREATE TABLE a PARTITION OF t DEFAULT", "INSERT INTO t VALUES (1)")
         asyncio.run(follow(server.dsn))
-
-
-@needs_postgres()
-def test_an_enum_finalizes_a_directory_only_if_a_step_orders_it(tmp_path):
-    write_identity(RealDisk(), str(tmp_path), new_identity()._replace(release=4))
-
-    async def follow(url):
-        source, found = PostgresSource(url, name="shop"), []
-        async with StreamingEngine.open(tmp_path) as engine, CDCEngine(engine, source) as cdc:
-            await cdc.is_idle({})
-            for column in ("id", "level"):
-                shown, app = {}, StreamProcessor(None, column)
-                top = app.table(changes("shop", "t")).group_by("team").aggregate(Max(column))
-                top.sink(shown.__setitem__, with_key=True)
-                assert not (await app.plan(engine)).refusals
-                assert engine.cluster.metadata.release == 4
-                await (await app.start(engine)).finish()
-                found.append((shown, engine.cluster.metadata.release))
-        return found
-
-    with postgres() as server:
-        run(
-            server.dsn,
-            "CREATE TYPE level AS ENUM ('low', 'high')",
-            "CREATE TABLE t (id int PRIMARY KEY, team text, level level)",
-            "INSERT INTO t VALUES (1, 'a', 'high'), (2, 'a', 'low')",
-        )
-        assert asyncio.run(follow(server.dsn)) == [({"a": 2}, 4), ({"a": "high"}, 5)]
 
 
 @pytest.mark.parametrize("started", [MARIADB, MYSQL])

@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 
-from aegis_cluster import StreamingEngine, versions
+from aegis_cluster import StreamingEngine
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.stream import MaterializedView, Sum, TableSink, changes
 from aegis_cluster.stream.runtime.commits import Committer
@@ -194,44 +194,6 @@ def test_an_edit_reads_another_column_without_the_feed(shop):
     shop.expire("shop")
     shop.process(viewing(shop, "SELECT sum(total) AS n FROM shop.orders", key="n"))
     assert reported(shop) == [(300,)]
-
-
-@pytest.mark.parametrize("partitions", [1, 2])
-def test_single_rows_become_pages_once_the_cluster_is_finalized(shop, monkeypatch, partitions):
-    def app():
-        processor = viewing(shop, REVENUE)
-        processor.sql("SELECT sum(total) AS total FROM orders", name="sold", key="total")
-        return processor
-
-    def tags():
-        changelogs = (
-            topic for topic in shop.topics() if ".changelog" in topic and ".__" not in topic
-        )
-        found = {
-            (record.topic, record.key): record.payload
-            for t in changelogs
-            for record in shop.records(t)
-        }
-        return [key[2] for (_, key), value in found.items() if value and key[0] != "\xff"]
-
-    capture(shop, partitions=partitions)
-    shop.order(1, 2)
-    with monkeypatch.context() as patch:
-        patch.setattr(versions, "VIEW_PAGES", versions.VIEW_PAGES._replace(since=99))
-        shop.process(app())
-        shop.order(4)
-        assert [*shop.process(app())["sold"]] == [7]
-    assert reported(shop) == AT_FIRST
-    assert not {"L", "H", "P", "c"} & {*tags()}
-    rows = tags().count("t")
-    for topic in ("shop", "orders"):
-        shop.expire(topic)
-    capture(shop, "DELETE FROM orders WHERE id = 0", partitions=partitions)
-    shop.order(8)
-    assert [*shop.process(app())["sold"]] == [15]
-    assert reported(shop) == WITHOUT_ONE
-    assert "L" in tags()
-    assert tags().count("t") <= rows - 33 - 6
 
 
 def test_a_table_serves_queries_and_other_steps_too(shop):

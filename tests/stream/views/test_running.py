@@ -7,11 +7,10 @@ import re
 
 import pytest
 
-from aegis_cluster import versions
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.errors import ConfigError, ProcessingFailed, TopologyChanged, UnsupportedVersion
+from aegis_cluster.errors import ConfigError, ProcessingFailed, TopologyChanged
 from aegis_cluster.stream import MaterializedView, StreamProcessor, Sum, TableSink
 from aegis_cluster.stream.runtime import feed_ends
 from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
@@ -238,14 +237,6 @@ def test_too_little_memory_is_refused_at_the_start(shop):
     app.sql(REVENUE, name="v")
     with pytest.raises(ConfigError, match="at least 64MiB"):
         shop.process(app)
-
-
-def test_a_view_waits_for_the_cluster_to_be_finalized(shop, monkeypatch):
-    capture(shop)
-    monkeypatch.setattr(versions, "VIEWS", versions.VIEWS._replace(since=versions.NEWEST + 1))
-    with pytest.raises(UnsupportedVersion, match="aegis cluster finalize"):
-        shop.start(viewing(shop, REVENUE))
-    assert not [topic for topic in shop.topics() if topic.startswith("app.")]
 
 
 def test_the_partitions_of_a_feed_meet_in_one_task(shop):

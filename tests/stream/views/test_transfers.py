@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 
-from aegis_cluster import StreamingEngine, versions
+from aegis_cluster import StreamingEngine
 from aegis_cluster.stream.operators.source_step import SourceStep, part_of
 from aegis_cluster.stream.runtime.commits import Committer
 from aegis_cluster.stream.runtime.task import Task
@@ -60,26 +60,6 @@ def test_rows_that_move_to_other_partitions_count_once(shop):
     write(shop, "ALTER TABLE orders RENAME id TO number", "DELETE FROM orders WHERE number < 5")
     shop.process(viewing(shop, TOTAL))
     assert reported(shop) == [("all", 25, 250)]
-
-
-@pytest.mark.usefixtures("single_records")
-@pytest.mark.parametrize("is_view_older", [False, True])
-def test_pages_replace_single_rows_without_a_wrong_result(shop, monkeypatch, is_view_older):
-    def start_view_before_upgrade(task, topology, topic, *arguments, may_page, **options):
-        start(task, topology, topic, *arguments, may_page=topic == "shop", **options)
-
-    start = Task.__init__
-    write(shop)
-    with monkeypatch.context() as patch:
-        patch.setattr(versions, "VIEW_PAGES", versions.VIEW_PAGES._replace(since=99))
-        shop.process(viewing(shop, TOTAL))
-    shop.expire("shop")
-    if is_view_older:
-        monkeypatch.setattr(Task, "__init__", start_view_before_upgrade)
-    monkeypatch.delattr(SourceStep, "read")
-    for number, total in enumerate([290, 280]):
-        write(shop, f"DELETE FROM orders WHERE id = {number}")
-        assert totals_sent(shop) == [total]
 
 
 @pytest.mark.usefixtures("single_records")

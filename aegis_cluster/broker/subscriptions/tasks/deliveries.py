@@ -10,9 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-from msgspec.structs import replace
+from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.broker.subscriptions.commands import AttemptFailure as LetterFailure
 from aegis_cluster.broker.subscriptions.commands import RecordFailure
@@ -20,7 +18,6 @@ from aegis_cluster.broker.subscriptions.tasks.machine import NOT_DELIVERED, SETT
 from aegis_cluster.limits import TASK_FAILURE_KEPT_MS, TASK_KEPT_MS_MAX, TASK_RESULT_MS_DEFAULT
 from aegis_cluster.wire.messages.subscriptions import (
     COMPACTED_AWAY,
-    EXPIRED_REASON,
     LOST,
     NO_RESULT,
 )
@@ -37,11 +34,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
     from aegis_cluster.wire.messages.subscriptions import SettleRange
     from aegis_cluster.wire.messages.tasks import Position
-
-OLD_WORKER: Final = (
-    "It was replayed after its expiry, and a worker of release 0.5 has refused to run it. Upgrade"
-    " the workers, and replay it again."
-)
 
 
 @dataclass(slots=True)
@@ -181,20 +173,3 @@ def _failure(mark: SettleRange | None, otherwise: str | None) -> Failure:
     if mark is None:
         return Failure(otherwise or NO_RESULT)
     return Failure(mark.reason or "Its consumer has rejected it.", mark.trace, mark.error_class)
-
-
-def sparing_replays(state: Subscription, marks: Sequence[SettleRange]) -> Sequence[SettleRange]:
-    """Return the marks, but park the replayed tasks that a worker wants to drop as expired."""
-    if not any(mark.reason == EXPIRED_REASON for mark in marks):
-        return marks
-    spared = []
-    for mark in marks:
-        progress = state.progress.get(mark.log)
-        if mark.kind != "ack" or mark.reason != EXPIRED_REASON or progress is None:
-            spared.append(mark)
-            continue
-        for offset in range(mark.first, mark.end):
-            single = replace(mark, first=offset, end=offset + 1)
-            is_replay = offset in progress.open and progress.is_replayed(offset)
-            spared.append(replace(single, kind="park", reason=OLD_WORKER) if is_replay else single)
-    return spared

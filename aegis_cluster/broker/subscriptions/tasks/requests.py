@@ -3,7 +3,6 @@
 A topic's task table has the records (rows) of its tasks, and their claims on unique names. Binding
 moves the table to the queue that runs the tasks; a renamed queue *succeeds* the old one. New tasks
 travel to their topic as delayed messages (schedules), and are *placed* once their offset is known.
-Tasks need a cluster whose upgrade is finalized.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from aegis_cluster import versions
 from aegis_cluster.broker.delayed import checks
 from aegis_cluster.broker.records.produce import check_takes_messages
 from aegis_cluster.broker.subscriptions.commands import InheritFromQueue, TaskTableState, key_of
@@ -106,8 +104,6 @@ class TaskRequests:
         coordinator = self._subscriptions.of(request)
         table = self._env.metadata
         topic = table.topics.get(request.topic)
-        if not versions.supports_feature(versions.TASKS, table.release):
-            raise NotReady("This node has not heard yet that the cluster is finalized.")
         if request.log >= table.next_log_id:
             raise NotReady("This node does not know the newest topics yet; ask again.")
         # A topic's identity is the id of its first log, which no later topic reuses.
@@ -139,8 +135,7 @@ class TaskRequests:
         coordinator, manager = self.manager_for(request)
         table = manager.table
         queue = coordinator.queue_of(manager)
-        is_known = versions.supports_feature(versions.SUCCESSIONS, coordinator.release())
-        handler = request.handler if is_known else ""
+        handler = request.handler
         is_renamed = request.is_new and handler == table.handler != ""
         succeeds = is_renamed and (queue is None or not coordinator.is_in_use(queue))
         if not (manager.is_written or request.creates):

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster import versions
 from aegis_cluster.broker.subscriptions.commands import key_of
 from aegis_cluster.broker.subscriptions.tasks.machine import keys_for_enqueue
 from aegis_cluster.broker.subscriptions.workflows.keeper import ALONE_BYTES, SHARED_BYTES
@@ -94,10 +93,6 @@ class WorkflowRequests:
                 for manager in coordinator.managers.values():
                     manager.check_workflows()
 
-    def _check_release(self) -> None:
-        if not versions.supports_feature(versions.WORKFLOWS, self._env.metadata.release):
-            raise NotReady("This node has not heard yet that the cluster is finalized.")
-
     def _data(self, exchange: Exchange) -> bytes:
         """Return what a request wants to store. Raises `Refused`."""
         data = b"".join(exchange.parts)
@@ -112,7 +107,6 @@ class WorkflowRequests:
     def _queue(
         self, request: ConsumerRequest[Any]
     ) -> tuple[SubscriptionCoordinator, LiveSubscription, TaskManager]:
-        self._check_release()
         coordinator = self._subscriptions.of(request)
         live = coordinator.known(key_of(request), request.token)
         if live.manager is None or not live.manager.is_here:
@@ -208,7 +202,6 @@ class WorkflowRequests:
     # ---- callers and other coordinators
 
     def _signal(self, exchange: Exchange, request: messages.SignalTask) -> None:
-        self._check_release()
         coordinator, manager = self._tasks.manager_for(request)
         self._tasks.check_keys(request, [request.task, request.at])
         entry = Entry(
@@ -239,7 +232,6 @@ class WorkflowRequests:
         self._tasks.with_rows(exchange, coordinator, manager, keys, describe, ALONE_BYTES)
 
     def _restore(self, exchange: Exchange, request: messages.RestoreWorkflow) -> None:
-        self._check_release()
         coordinator, manager = self._tasks.manager_for(request)
         self._tasks.check_keys(request, [request.task, request.at])
         rows = read_part(TASK_ROWS, self._data(exchange))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 import uuid
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -38,11 +38,6 @@ def is_legacy(id: str) -> bool:
     return _ID.fullmatch(id) is not None
 
 
-def new_id(run_after: datetime | None) -> str:
-    days = (run_after - from_ms(now_ms())).days if run_after else 0
-    return f"{sum(days >= most for most in DEFERRED_DAYS[:-1])}{uuid.uuid4().hex[1:]}"
-
-
 def id_for(origin: str) -> str:
     """Return the id of a task that was published without one, as by a schedule."""
     return f"0{uuid.uuid5(uuid.NAMESPACE_URL, origin).hex[1:]}"
@@ -61,11 +56,6 @@ class TaskStore:
         self._kept = max(ttl or BACKLOG, BACKLOG)
         names = ["_results", *(f"_deferred-{days}d" for days in DEFERRED_DAYS[1:])]
         self._stores = [EventStore(engine, f"{prefix}.{name}") for name in names]
-
-    async def enqueue(self, record: TaskRecord) -> None:
-        topic = f"{self._prefix}.{record.queue}"
-        await self.save(record, int(record.id[0]))  # first, or it could replace a later state
-        await self._engine.publish(topic, msgspec.to_builtins(record), at=record.run_after)
 
     async def save(self, record: TaskRecord, number: int = 0) -> None:
         if self._ttl:

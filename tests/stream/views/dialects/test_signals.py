@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from aegis_cluster import StreamingEngine, versions
+from aegis_cluster import StreamingEngine
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.cdc import signals
 from aegis_cluster.cdc.engine import running_connector
@@ -203,26 +203,6 @@ def test_a_snapshot_that_is_owed_survives_a_stop(new_database, tmp_path, monkeyp
                 assert await views.is_computed("v")
         async with started(tmp_path, source, {"v": TOP}) as views:
             await views.until_incremental("v")
-
-    asyncio.run(work())
-
-
-def test_rows_stay_until_the_upgrade_is_finalized(new_database, tmp_path, monkeypatch):
-    source = shop_in(new_database("sqlite"))
-    queries = {"v": COMPUTED["sqlite"]}
-    unreleased = versions.FormatFeature("a feed", "signals", versions.NEWEST + 1)
-
-    async def work():
-        with monkeypatch.context() as patch:
-            patch.setattr(versions, "VIEW_SIGNALS", unreleased)
-            async with started(tmp_path, source, queries) as views:
-                await views.check()
-                assert views.stored_rows() == {"orders": 300}
-        async with started(tmp_path, source, queries) as views:
-            await views.check()
-            await until(lambda: views.stored_rows() == {"orders": 0})
-            await views.commit("DELETE FROM orders WHERE id = 1")
-            await views.check()
 
     asyncio.run(work())
 
