@@ -27,7 +27,8 @@ x-settings: &settings
   AEGIS_DATA: /var/lib/aegis/data
   AEGIS_KAFKA: 0.0.0.0:9092
   AEGIS_KAFKA_ENABLED: ${AEGIS_KAFKA:-false}
-  AEGIS_INSECURE: ${AEGIS_KAFKA:-false} # Kafka's clients need no login; ours still need a key
+  AEGIS_INSECURE: ${AEGIS_KAFKA:-false} # Kafka's clients need no TLS; ours still need a key
+  AEGIS_WITHOUT_LOGIN: kafka
 
 services:
   node-1:

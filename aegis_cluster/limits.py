@@ -32,6 +32,7 @@ TOPIC_PARTITIONS_MAX: Final = 10_000
 BOUNDARY_OFFSETS_MAX: Final = 16_384
 """The sum of the former partition counts that a topic remembers from its growths."""
 REPLICATION_FACTOR_MAX: Final = 7
+DEFAULT_REPLICATION: Final = 3
 PAYLOAD_DEPTH_MAX: Final = 64
 
 # Frames and requests
@@ -78,6 +79,8 @@ TRANSACTION_PARTICIPANTS_MAX: Final = 10_000
 TRANSACTIONAL_ID_EXPIRY_MS: Final = 7 * 24 * 3_600_000
 """The coordinator forgets an id after this time without use, with the outcomes of its
 transactions."""
+RECOVERY_SKIP: Final = 1_000_000_000
+"""The least that a recovery skips where records may be lost: more than a lost replica was ahead."""
 RECOVERY_SKIP_MAX: Final = 1 << 40
 """The most offsets that a recovery skips. A position further past the end is nobody's real one."""
 MARKERS_PER_CALL_MAX: Final = 1_000

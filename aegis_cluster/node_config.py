@@ -57,6 +57,7 @@ from aegis_cluster.ids import NodeId, ShardId
 from aegis_cluster.node_options import (
     AUTO_SHARDS,
     BIND,
+    GATEWAY_NAMES,
     HOST,
     JOIN,
     LISTENERS,
@@ -130,7 +131,7 @@ class NodeConfig:
     """The address at which these clients reach it; None: `kafka`, or `host` with the port of
     `kafka` if that listens on all addresses."""
     kafka_users: bool = setting(BOOLEAN, default=False)
-    """Whether these clients must log in as a user of the cluster."""
+    """Whether these clients must log in even if the node has no keys; see `asks_login`."""
     kafka_first_join_ms: int = setting(FIRST_JOIN, default=500, key="kafka_first_join")
     """How long an empty consumer group waits for more members before it assigns partitions."""
     http: HostPort | None = setting(SERVED_AT, default=None)
@@ -149,7 +150,7 @@ class NodeConfig:
     id: int | None = setting(integer(1, limits.NODE_ID_MAX), default=None)
     """The id that the cluster has given it, for the case that its directory is lost."""
     http_users: bool = setting(BOOLEAN, default=False)
-    """Whether clients of HTTP must log in as a user of the cluster."""
+    """Whether clients of HTTP must log in even if the node has no keys; see `asks_login`."""
     http_data: bool = setting(BOOLEAN, default=False)
     """Whether clients of HTTP can publish and read messages and events."""
     http_metrics: HostPort | None = setting(SERVED_AT, default=None)
@@ -190,6 +191,8 @@ class NodeConfig:
     """False: `kafka` and `kafka_listeners` are ignored, for templates that cannot omit them."""
     remote_storage: str | None = setting(REMOTE_STORAGE, default=None)
     """The object store, or the shared directory, to which tiered topics move their old records."""
+    without_login: tuple[str, ...] = setting(GATEWAY_NAMES, default=())
+    """The listeners at which clients need no login, and may then do everything."""
 
     @property
     def memory_limit(self) -> int | None:
@@ -254,6 +257,20 @@ class NodeConfig:
     def has_keys(self) -> bool:
         """Whether its connections are encrypted."""
         return self.security.key is not None or self.has_secret
+
+    def asks_login(self, gateway: str) -> bool:
+        """Whether all clients of "kafka" or "http" must log in, whatever the ACLs say.
+
+        Otherwise, a node with keys still admits them only if ACLs name the user `ANONYMOUS`.
+        """
+        if gateway in self.without_login:
+            return False
+        is_remote = any(
+            key.removesuffix("_listeners") == gateway and not is_loopback(address.host)
+            for key, address in self.gateway_addresses
+        )
+        is_wanted = self.kafka_users if gateway == "kafka" else self.http_users
+        return is_wanted or (self.has_keys and is_remote and not self.insecure)
 
     @property
     def has_secret(self) -> bool:
@@ -520,11 +537,12 @@ def _check_gateways(config: NodeConfig, file: str) -> None:
             key="node.kafka",
         )
     for name, served_at in config.gateway_addresses:
-        users = "http_users" if name == "http" else "kafka_users"
+        gateway = name.removesuffix("_listeners")
         has_tls_proxy = name == "http" and (config.http_public_url or "").startswith("https:")
         has_tls = tls.certificate or has_tls_proxy
-        is_guarded = name == "http_metrics" or (getattr(config, users) and has_tls)
-        guard = f" let clients authenticate over TLS (`{users} = true` and `[node.tls]`), or,"
+        is_guarded = name == "http_metrics" or (config.asks_login(gateway) and has_tls)
+        keys = "" if config.has_keys else "a `secret` and "
+        guard = f" let clients authenticate over TLS ({keys}`[node.tls]`), or,"
         if config.security.key is not None and config.security.gateway is None:
             raise ConfigError(
                 f"{file}: `node.security.gateway` is missing; `node.{name}` needs it, because this"

@@ -12,6 +12,7 @@ from aegis_cluster.basics.options import (
     integer,
     list_from_text,
     non_blank_text,
+    one_of,
 )
 from aegis_cluster.config import (
     BASE_PORT_DEFAULT,
@@ -146,6 +147,16 @@ SERVED_HERE: Final = OptionKind(
     _served_here,
 )
 REACHED_AT: Final = OptionKind('"host:port", such as "10.0.0.5:9092"', _reached_at)
+
+
+def _gateway_names(value: object) -> tuple[str, ...]:
+    name = one_of("kafka", "http", "http_metrics")
+    return tuple(map(name.parse, value if isinstance(value, list) else [value]))
+
+
+GATEWAY_NAMES: Final = OptionKind(
+    'a list of "kafka", "http" and "http_metrics"', _gateway_names, list_from_text
+)
 LISTENERS: Final = OptionKind(
     f"up to {limits.KAFKA_LISTENERS_MAX} listeners with different names, such as"
     ' [{name = "host", address = "0.0.0.0:19092", advertised = "127.0.0.1:9092"}]; `advertised` may'

@@ -118,6 +118,13 @@ FORMATS: Final = tuple(value for value in list(globals().values()) if isinstance
 
 # --- additions since `FLOOR` ----------------------------------------------------------------------
 
+CLOSED_CLUSTERS: Final = FormatFeature(
+    "`__cluster`", "ACLs that a cluster with keys enforces by itself", 8
+)
+FOLLOWING_TOPICS: Final = FormatFeature(
+    "`__cluster` and its snapshots", "the topics whose replicas follow the number of nodes", 8
+)
+
 FORMAT_FEATURES: Final[tuple[FormatFeature, ...]] = tuple(
     value for value in list(globals().values()) if isinstance(value, FormatFeature)
 )

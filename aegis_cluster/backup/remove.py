@@ -25,6 +25,7 @@ from aegis_cluster.archives.archive import PARTIAL_SUFFIX
 from aegis_cluster.backup.manifest import CHUNKS, MANIFESTS, NAME, number_of
 from aegis_cluster.backup.presence import CREATING, DEAD_S, LOOK_S, REMOVING, ArchiveLockFile
 from aegis_cluster.backup.reader import backup_names, choose, read_manifests
+from aegis_cluster.backup.verify import verify_backups
 from aegis_cluster.errors import BackupDamaged, CorruptLog, NotReady
 
 if TYPE_CHECKING:
@@ -59,9 +60,33 @@ class RemovalPlan(NamedTuple):
         return sum(self.files.values())
 
 
-def plan_prune(archive: Archive, keep: int) -> RemovalPlan:
-    """Plan to keep the newest backups of each cluster. Raises `BackupDamaged` if a manifest cannot
-    be read, or a backup that would stay lacks a file."""
+class Verifier:
+    """Reads each backup once, however often a removal is planned."""
+
+    def __init__(
+        self, archive: Archive, on_progress: Callable[[int, int], None] = lambda _done, _total: None
+    ) -> None:
+        self._archive = archive
+        self._on_progress = on_progress
+        self._whole: set[str] = set()
+
+    def require_whole(self, name: str) -> None:
+        """Raises `BackupDamaged`."""
+        if name not in self._whole:
+            verdicts = verify_backups(self._archive, name, self._on_progress)
+            if damage := verdicts.get(name, "it was removed meanwhile"):
+                raise _damaged(self._archive, name, damage)
+            self._whole.add(name)
+
+
+def plan_prune(archive: Archive, keep: int, verifier: Verifier | None = None) -> RemovalPlan:
+    """Plan to keep the newest backups of each cluster.
+
+    Raises `BackupDamaged` if a manifest cannot be read, if a backup that would stay lacks a file,
+    or if any byte is wrong in the newest backup of a cluster that would lose older ones.
+    """
+    verifier = verifier or Verifier(archive)
+    newest: dict[str, str] = {}
     sizes = _files(archive)
     counts = Counter[str]()
     plan = RemovalPlan([], [], dict(sizes), [])
@@ -69,7 +94,9 @@ def plan_prune(archive: Archive, keep: int) -> RemovalPlan:
         if isinstance(manifest, CorruptLog):
             raise _damaged(archive, name, manifest.message)
         counts[manifest.cluster_id] += 1
+        newest.setdefault(manifest.cluster_id, name)
         if counts[manifest.cluster_id] > keep:
+            verifier.require_whole(newest[manifest.cluster_id])
             plan.removed.insert(0, name)
             continue
         plan.kept.insert(0, name)
@@ -179,7 +206,8 @@ async def _wait_for_exclusive_access(archive: Archive, presence: ArchiveLockFile
 
 def _damaged(archive: Archive, name: str, why: str) -> BackupDamaged:
     return BackupDamaged(
-        f"Nothing was removed, because backup {number_of(name)} is damaged: {why}. Take a new one,"
-        f" and remove this one with `aegis backup delete {archive} {name}`.",
+        f"Nothing was removed, because backup {number_of(name)} is damaged: {why.rstrip('.')}. Take"
+        " a new one with `aegis backup create --full`, and remove this one with"
+        f" `aegis backup delete {archive} {name}`.",
         backup=name,
     )

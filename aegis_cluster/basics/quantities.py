@@ -177,3 +177,11 @@ def format_value(value: object) -> str:
         return str(value).lower()
     text = f'"{value}"' if isinstance(value, str) else str(value)
     return text if len(text) <= 80 else f"{text[:77]}…"
+
+
+def rough_size(value: int) -> str:
+    """A number of bytes, roughly, in the units of the settings: 1 KB is 1,024 bytes."""
+    power = next((power for power in range(4) if value < 1000 * 1024**power), 4)
+    figure = value / 1024**power
+    unit = ("B", "KB", "MB", "GB", "TB")[power]
+    return f"{figure:.{1 if power and figure < 99.95 else 0}f} {unit}"

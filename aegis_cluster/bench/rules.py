@@ -1,7 +1,7 @@
 """Measures what enforced ACLs (rules) add to the CPU time of a record that is written and read.
 
-The `Stage` alternates between short runs with ACLs off and on, so that
-the machine's noise affects both figures.
+It alternates between short runs of a user and of the gateways' key, to which no ACL applies, so
+that the machine's noise affects both figures.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.bench.figures import Sample
 from aegis_cluster.bench.scale import WAIT_S
 from aegis_cluster.bench.stage import Clock
-from aegis_cluster.client.admin.acls import change_rules, set_mode
+from aegis_cluster.client.admin.acls import change_rules
+from aegis_cluster.engine import StreamingEngine
+from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from aegis_cluster.security.acl.model import (
     Effect,
     Kind,
@@ -22,6 +24,7 @@ from aegis_cluster.security.acl.model import (
     Rule,
     principal_of,
 )
+from aegis_cluster.security.keys import ClientKeys
 
 if TYPE_CHECKING:
     from aegis_cluster.bench.stage import Stage
@@ -38,27 +41,40 @@ _VALUE: Final = bytes(100)
 
 
 async def many_rules(stage: Stage, seconds: float) -> Sample:
-    """Write and read the same records in both modes."""
-    engine = stage.engine
+    """Write and read the same records with both keys."""
     turns = max(2, round(seconds * TURNS_PER_S))
-    await change_rules(engine.cluster, _rules(), (), engine.deadline(WAIT_S))
+    await change_rules(stage.engine.cluster, _rules(), (), stage.engine.deadline(WAIT_S))
+    security = stage.nodes[0].config.security
+    assert security.gateway is not None
+    assert security.peers is not None
+    exempt_key = ClientKeys(security.gateway, security.peers)
     spent_s: defaultdict[tuple[str, Mode], float] = defaultdict(float)
-    async with stage.topic(1) as topic, engine.subscribe(topic) as subscriber:
+    async with (
+        StreamingEngine.connect(bootstrap_of(stage.nodes), keys=exempt_key) as exempt,
+        stage.topic(1) as exempt_topic,
+        stage.topic(1) as topic,
+        exempt.subscribe(exempt_topic) as exempt_subscriber,
+        stage.engine.subscribe(topic) as subscriber,
+    ):
+        sides = {
+            Mode.OFF: (exempt, exempt_topic, exempt_subscriber),
+            Mode.ENFORCE: (stage.engine, topic, subscriber),
+        }
 
-        async def cost(calls: int, records: int) -> float:
+        async def cost(mode: Mode, calls: int, records: int) -> float:
+            engine, name, reader = sides[mode]
             with Clock(stage) as clock:
                 for _ in range(calls):
-                    await engine.publish_many(topic, [_VALUE] * records)
+                    await engine.publish_many(name, [_VALUE] * records)
                     left = records
                     while left:
-                        left -= len(await subscriber.poll(timeout=WAIT_S))
+                        left -= len(await reader.poll(timeout=WAIT_S))
             return clock.client_cpu_s + clock.nodes_cpu_s
 
         for turn in range(turns):
-            for mode in (Mode.OFF, Mode.ENFORCE)[:: 1 if turn % 2 else -1]:
-                await set_mode(engine.cluster, mode, engine.deadline(WAIT_S))
+            for mode in [*sides][:: 1 if turn % 2 else -1]:
                 for figure, sizes in _TURN.items():
-                    spent_s[figure, mode] += await cost(*sizes)
+                    spent_s[figure, mode] += await cost(mode, *sizes)
     # Sums, because the system counts CPU time in steps that are large for one turn.
     figures = {name: spent_s[name, Mode.ENFORCE] / spent_s[name, Mode.OFF] for name in _TURN}
     extra = {f"processor s, {mode}, {name}": spent for (name, mode), spent in spent_s.items()}

@@ -103,7 +103,7 @@ GROWTH: Final = (
     }, apart=True),
     Scenario("rules", "a record under 10,000 ACLs", rules.many_rules, {
         FSYNC: (Goal(rules.SINGLE, None, 1.05), Goal(rules.BATCHES, None, 1.05)),
-    }, apart=True, secure=True),
+    }, apart=True, secure=True, kafka=True),
     Scenario("start", "a node with 300 partitions of 5,000 single messages", start.start, {
         FSYNC: (Goal(start.AFTER_STOP, None, 1.5), Goal(start.AFTER_KILL, None, 3.0)),
     }, apart=True),

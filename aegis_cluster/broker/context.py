@@ -87,6 +87,7 @@ class ShardContext:
     book: AddressBook | None = None
     gateway_keys: tuple[str, ...] = ()
     """The public keys of this node's gateways, the usual one first."""
+    has_keys: bool = False
     has_secret: bool = False
     has_gone_back: bool = False
     """Whether its directory was found to be an old copy, and so has rejoined as a new member."""

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker import relay
 from aegis_cluster.broker.acl.authorization import Authorization
-from aegis_cluster.broker.acl.listener_warnings import ListenerWarnings
+from aegis_cluster.broker.acl.closing import Closing
 from aegis_cluster.broker.acl.requests import AclRequests
 from aegis_cluster.broker.api import supervisor as supervisor_requests
 from aegis_cluster.broker.api.gateway_watch import GatewayWatch
@@ -292,7 +292,7 @@ class Shard:
         AclRequests(env, metadata, controller)
         QuotaRequests(env, metadata, controller)
         Audit(env, controller)
-        ListenerWarnings(env)
+        Closing(env, controller)
         self.groups = GroupRequests(env)
         self.transactions = TransactionRequests(env, self.producer_ids)
         FeedRequests(env, clients)

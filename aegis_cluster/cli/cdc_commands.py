@@ -13,6 +13,7 @@ import click
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.cdc_check import check
 from aegis_cluster.cli.cdc_verify import EXIT_CODES, Steps, as_data, show_report
+from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import (
     Output,
     as_seconds,
@@ -358,8 +359,9 @@ async def stop(engine: StreamingEngine, feed: str | None) -> Output:
 @click.argument("config")
 @click.argument("table")
 @click.argument("column")
+@yes_option
 @prints_result
-def drop_column(config: str, table: str, column: str) -> Output:
+def drop_column(config: str, table: str, column: str, yes: bool) -> Output:
     """Drop a column of a captured SQLite table, which the triggers would otherwise prevent.
 
     CONFIG is the connector's file, or sqlite:PATH. No change is missed, and the connector may be
@@ -375,6 +377,8 @@ def drop_column(config: str, table: str, column: str) -> Output:
     source = connector_at(config).source
     if not isinstance(source, SQLiteSource):
         raise click.UsageError("Only SQLite needs this command; run ALTER TABLE as usual.")
+    if not yes:
+        confirm(f"Drop the column {column} of {table}, with all its values?")
     removal.drop_column(source.path, table, column)
     return {"table": table, "dropped": column}, f"dropped the column {column} of {table}"
 

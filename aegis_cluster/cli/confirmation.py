@@ -1,4 +1,7 @@
-"""Asks before a command destroys something."""
+"""The one rule for commands that destroy data or endanger unread work.
+
+They say what would be lost, and ask. Without a terminal, they need `--yes`.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,10 @@ yes_option: Final = click.option("--yes", is_flag=True, help="Do not ask for con
 
 
 def confirm(question: str) -> None:
-    """Raise `CommandFailed` unless the user agrees."""
-    if not sys.stdin.isatty():
-        raise CommandFailed("Nothing was changed: there is no terminal to ask on. Add --yes.")
+    """Raise `CommandFailed` unless the user agrees. The question says what would be lost."""
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise CommandFailed(
+            f"{question} Nothing was changed: there is no terminal to ask on. Add --yes."
+        )
     if not click.confirm(escape_controls(question), err=True):
         raise CommandFailed("Nothing was changed.")

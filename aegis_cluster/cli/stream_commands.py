@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from dataclasses import asdict
-from functools import wraps
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.basics.text.printable import escape_controls
+from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import Output, cluster_command, json_option
 from aegis_cluster.cli.loading import processor_maker
 from aegis_cluster.cli.output.tables import show
@@ -192,20 +191,7 @@ async def replay(engine: StreamingEngine, make: Any, force: bool) -> Output:
     }, lines
 
 
-def _asks_first(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command that deletes state `--dry-run` and `--yes`."""
-
-    @click.option("--dry-run", is_flag=True, help="Only show what would be done.")
-    @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-    @wraps(command)
-    def asking(*, yes: bool, **options: Any) -> None:
-        if not (yes or options["dry_run"] or options.get("keep_state")) and sys.stdin.isatty():
-            click.confirm(
-                f"Delete the state of {escape_controls(options['app'])}?", abort=True, err=True
-            )
-        command(**options)
-
-    return asking
+_dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what would be done.")
 
 
 @stream.command()
@@ -221,7 +207,8 @@ def _asks_first(command: Callable[..., None]) -> Callable[..., None]:
     is_flag=True,
     help="Let the next start replace rows of tables that it cannot compute again.",
 )
-@_asks_first
+@_dry_run_option
+@yes_option
 @cluster_command()
 async def reset(
     engine: StreamingEngine,
@@ -230,14 +217,14 @@ async def reset(
     keep_state: bool,
     replace_rows: bool,
     dry_run: bool,
+    yes: bool,
 ) -> Output:
     """Delete the state of the stopped application APP, and let it read its sources again.
 
     APP is its application_id. State that came from expired records cannot come back; --dry-run
     shows that. Sink topics get the results again. The next start replaces the rows of a TableSink,
     but keeps those that it cannot compute again, or is rejected. Sources that only feed the tables
-    of joins are read from their start. If the command is interrupted, run it again. On a terminal,
-    it asks first.
+    of joins are read from their start. If the command is interrupted, run it again.
 
     \b
     Examples:
@@ -246,10 +233,14 @@ async def reset(
     """
     from aegis_cluster.stream import reset_application
 
+    run = partial(
+        reset_application, engine, app, to, keep_state=keep_state, replace_rows=replace_rows
+    )
     with hint_if_timestamp(to):
-        done = await reset_application(
-            engine, app, to, keep_state=keep_state, dry_run=dry_run, replace_rows=replace_rows
-        )
+        if not (yes or dry_run):
+            what = "Skip the unread input" if keep_state else "Delete the state"
+            confirm(" ".join([*(await run(dry_run=True)).losses, f"{what} of {app}?"]))
+        done = await run(dry_run=dry_run)
     cleared, resumes = ("would clear", "would resume") if dry_run else ("cleared", "resumes")
     lines = [f"{cleared} {topic}" for topic in done.topics]
     lines += [f"{app} {resumes} at offset {at} of {p}" for p, at in done.positions.items()]
@@ -261,14 +252,14 @@ async def reset(
 
 @stream.command()
 @click.argument("app")
-@_asks_first
+@_dry_run_option
+@yes_option
 @cluster_command()
-async def delete(engine: StreamingEngine, app: str, dry_run: bool) -> Output:
+async def delete(engine: StreamingEngine, app: str, dry_run: bool, yes: bool) -> Output:
     """Delete the offsets, state and internal topics of the stopped application APP.
 
     APP is its application_id. Its sources, sinks and dead letters stay. If the command is
-    interrupted, run it again. On a terminal, it asks first. `aegis stream remove` also cleans up
-    its databases and state files.
+    interrupted, run it again. `aegis stream remove` also cleans up its databases and state files.
 
     \b
     Example:
@@ -278,6 +269,8 @@ async def delete(engine: StreamingEngine, app: str, dry_run: bool) -> Output:
     from aegis_cluster.stream.admin.reset import lost_state
 
     losses = await lost_state(engine, app)
+    if not (yes or dry_run) and await delete_application(engine, app, dry_run=True):
+        confirm(" ".join([*losses, f"Delete the offsets and the state of {app}?"]))
     topics = await delete_application(engine, app, dry_run=dry_run)
     verb = "would delete" if dry_run else "deleted"
     lines = [f"{verb} {what}" for what in (f"the offsets of {app}", *topics)]

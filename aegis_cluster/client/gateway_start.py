@@ -65,7 +65,7 @@ def cluster_of(given: GatewayArguments, caller: Caller | None = None) -> Cluster
     return ClusterClient(
         given.nodes,
         routes=OneNodeRoutes(given.nodes[0], given.data) if given.data else None,
-        keys=_link_keys(given) if given.key or given.has_secret else None,
+        keys=_link_keys(given) if given.has_keys else None,
         insecure=given.insecure,
         cluster_id=given.cluster_id,
         caller=caller,

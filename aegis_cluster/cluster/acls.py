@@ -8,7 +8,15 @@ from typing import TYPE_CHECKING, NamedTuple
 from aegis_cluster.cluster.metadata import ChangeGrants, ChangeRules, SetMode
 from aegis_cluster.errors import Refused
 from aegis_cluster.limits import RULES_MAX
-from aegis_cluster.security.acl.model import ADMINISTER, Caller, Kind, Mode, check_rule
+from aegis_cluster.security.acl.model import (
+    ADMINISTER,
+    ANONYMOUS,
+    Caller,
+    Effect,
+    Kind,
+    Mode,
+    check_rule,
+)
 from aegis_cluster.security.acl.rules import RuleSet, decide
 
 if TYPE_CHECKING:
@@ -39,6 +47,12 @@ def has_administrator(rules: RuleSet, key_users: KeyUsers) -> bool:
     )
 
 
+def administrators_in(rules: RuleSet) -> list[str]:
+    """Return the users who can log in and change the rules, given a key of their name."""
+    users = sorted(rules.users(Kind.CLUSTER) - {ANONYMOUS})
+    return [user for user in users if has_administrator(rules, KeyUsers([user], ""))]
+
+
 def change_rules(
     table: MetadataTable, added: Sequence[Rule], removed: Sequence[Rule], key_users: KeyUsers | None
 ) -> ChangeRules | None:
@@ -54,6 +68,8 @@ def change_rules(
     gone = tuple(rule for rule in dict.fromkeys(removed) if rule in rules and rule not in staying)
     if not new and not gone:
         return None
+    if table.acls.mode is Mode.OFF and any(rule.effect is Effect.DENY for rule in new):
+        raise _without_effect(has_keys=key_users is not None)
     if len(rules) + len(new) - len(gone) > RULES_MAX:
         raise Refused(
             f"Cannot add the ACLs: a cluster is limited to {RULES_MAX} ACLs. Replace some"
@@ -91,6 +107,11 @@ def set_mode(
     `Refused`."""
     if mode is table.acls.mode:
         return None
+    if mode is Mode.OFF and key_users is not None:
+        raise Refused(
+            "A cluster with keys cannot turn its ACLs off. To serve what they would refuse, and"
+            " record it, run `aegis acl enable --audit`."
+        )
     if mode is Mode.ENFORCE and key_users is None and not without_keys:
         raise Refused(
             "This cluster has no keys, so it cannot tell its native clients apart, and each of them"
@@ -100,6 +121,16 @@ def set_mode(
     if mode is Mode.ENFORCE and key_users and not has_administrator(table.acls.rules, key_users):
         raise _locked_out("Enforcing the ACLs")
     return SetMode(mode)
+
+
+def _without_effect(*, has_keys: bool) -> Refused:
+    remedy = "Give the cluster keys (`aegis cluster up --secure`), or run"
+    if has_keys:
+        remedy = "End the upgrade with `aegis cluster finalize`, or run"
+    return Refused(
+        f"Cannot deny anything: the ACLs of this cluster are off. {remedy} `aegis acl enable`"
+        " first."
+    )
 
 
 def _locked_out(what: str) -> Refused:

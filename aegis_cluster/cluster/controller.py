@@ -10,11 +10,12 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from aegis_cluster import versions
 from aegis_cluster.basics.topic_roles import USER, Role, role_of
 from aegis_cluster.cluster import growth
+from aegis_cluster.cluster.following import may_follow
 from aegis_cluster.cluster.internal_logs import size_for
 from aegis_cluster.cluster.leader_epochs import base_after
 from aegis_cluster.cluster.metadata import (
@@ -41,6 +42,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.ids import AUDIT_TOPIC, DELAYED_TOPIC, INTERNAL_TOPICS, SCHEMAS_TOPIC
 from aegis_cluster.limits import (
     BATCH_BYTES_MAX,
+    DEFAULT_REPLICATION,
     INTERNAL_PARTITIONS,
     PRODUCER_ID_BLOCK,
     REPLICATION_FACTOR_MAX,
@@ -65,8 +67,6 @@ if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.ids import NodeId
     from aegis_cluster.wire.growth import Boundary
-
-DEFAULT_REPLICATION: Final = 3
 
 
 def register_node(table: MetadataTable, info: NodeInfo) -> RegisterNode | ReplaceMember | None:
@@ -134,7 +134,7 @@ def create_topic(
     if name in table.topics:
         raise TopicExists(f"Topic {name!r} exists already.", topic=name)
     if name == AUDIT_TOPIC:
-        raise InvalidTopic(f"The cluster creates {name} itself, at `aegis acl enable`.")
+        raise InvalidTopic(f"The cluster creates {name} itself, once it has ACLs.")
     check_schemas_topic(name, count, settings)
     if replicas is None:
         _check_registered(table, name, factor)
@@ -142,7 +142,8 @@ def create_topic(
     random_id = _random_id(token, infos[0].log_id) if token else b""
     grown = growth.restored(boundaries, count)
     # `epoch_base` is added to Raft terms to make Kafka's leader epochs.
-    return CreateTopic(TopicInfo(name, settings, infos, token, random_id, table.epoch_base, grown))
+    topic = TopicInfo(name, settings, infos, token, random_id, table.epoch_base, grown)
+    return CreateTopic(topic, replicas is None and may_follow(topic, table.release))
 
 
 def _random_id(token: str, log_id: int) -> bytes:

@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.cluster import following
 from aegis_cluster.cluster.metadata import AlterTopic, Placement
 from aegis_cluster.cluster.placement import resize
 from aegis_cluster.ids import INTERNAL_TOPICS, METADATA_VOTERS
@@ -79,7 +80,7 @@ def metadata_members(now: Collection[Member], table: MetadataTable) -> list[Memb
 
 
 def to_resize(table: MetadataTable) -> Iterator[tuple[TopicInfo, int]]:
-    """Yield the own topics that should have another number of replicas, each with that number."""
+    """Yield the topics whose number of replicas the cluster has to change, with the new one."""
     nodes = len(table.hosting_nodes())
     size = size_for(table, nodes)
     widest = min(nodes, _widest(table))
@@ -96,10 +97,11 @@ def to_resize(table: MetadataTable) -> Iterator[tuple[TopicInfo, int]]:
                 continue
             if counts != {wanted} and (counts, wanted) != ({1}, 2):
                 yield topic, wanted
+    yield from following.to_resize(table)
 
 
 def resized(table: MetadataTable, down: Collection[NodeId] = ()) -> AlterTopic | None:
-    """Return the next change that gives an own topic its number of replicas, if there is one."""
+    """Return the next change that gives such a topic its number of replicas, if there is one."""
     for topic, replicas in to_resize(table):
         partitions = resize(table, topic, replicas, down)
         moved = tuple(Placement(partition.log_id, partition.replicas) for partition in partitions)

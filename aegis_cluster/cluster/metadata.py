@@ -41,7 +41,26 @@ class ReplaceMember(Command, frozen=True, tag="replace_member"):
 
 
 class CreateTopic(Command, frozen=True, tag="create_topic"):
+    """Creates a topic.
+
+    is_following: it gets more replicas as nodes are added; see `following`.
+    """
+
     info: TopicInfo
+    is_following: bool = False
+    omits_empty_end = True
+
+    @property
+    def version(self) -> int:
+        return versions.FOLLOWING_TOPICS.since if self.is_following else super().version
+
+
+class SetFollowing(Command, frozen=True, tag="set_following"):
+    """Decides whether the replicas of these topics follow the number of nodes."""
+
+    names: tuple[str, ...]
+    is_following: bool
+    version = versions.FOLLOWING_TOPICS.since
 
 
 class Placement(NamedTuple):

@@ -41,6 +41,7 @@ from aegis_cluster.cluster.metadata import (
     RemoveUser,
     ReplaceMember,
     RevokeKeys,
+    SetFollowing,
     SetLastBackup,
     SetMode,
     SetMoveRate,
@@ -60,7 +61,7 @@ from aegis_cluster.cluster.stored_fields import (
 )
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import METADATA_LOG, NO_INDEX, LogId, LogIndex, Member, NodeId, ProducerId
-from aegis_cluster.limits import RULES_AT_ONCE_MAX
+from aegis_cluster.limits import DEFAULT_REPLICATION, RULES_AT_ONCE_MAX
 from aegis_cluster.security.acl.grants import Grant
 from aegis_cluster.security.acl.model import Mode, Rule
 from aegis_cluster.security.acl.table import Acls
@@ -91,6 +92,7 @@ _STATES = pairs(NodeState)._replace(is_few=True)
 _USERS = keyed("name", user_to_fields, partial(convert, User))
 _QUOTAS = keyed("entity", tuple, partial(convert, Quota))._replace(order=list)
 _GRANTS = Rows(lambda grant, _: grant, lambda row: (convert(Grant, row), None))
+_NAMES = Rows(lambda name, _: name, lambda row: (convert(str, row), None))
 _MEMBERS = Rows(
     lambda log_id, members: [log_id, *map(list, members)],
     lambda row: (row[0], tuple(Member(*member) for member in row[1:])),
@@ -141,6 +143,8 @@ class MetadataTable:
     last_backup_ms: int = stored(0, "backup", is_restored=False)
     issued_keys: dict[str, str] = stored({}, "issued_keys", pairs(str), is_restored=True)
     """The public keys of credentials, each with its user."""
+    following: dict[str, None] = stored({}, "following", _NAMES, is_restored=False)
+    """The topics that get more replicas as nodes are added; see `following`."""
 
     # These are computed from the topics.
     _by_log: dict[LogId, tuple[str, int]] = stored({}, None, is_restored=False)
@@ -174,8 +178,11 @@ class MetadataTable:
             case ReplaceMember(info, old):
                 self._put_node(info)
                 self._replace(old, info.member)
-            case CreateTopic(info):
+            case CreateTopic(info, is_following):
                 self._add_topic(info)
+                self._set_following([info.name], is_following=is_following)
+            case SetFollowing(names, is_following):
+                self._set_following(names, is_following=is_following)
             case AlterTopic(name, settings, first, added, moved):
                 self._move(moved)
                 self._alter_topic(name, settings, partitions_from_fields(added, first=first))
@@ -217,6 +224,13 @@ class MetadataTable:
                 self._apply_to_moves(command)
         if was_moving and not self.is_moving:
             self.move_rate = 0
+
+    def _set_following(self, names: Iterable[str], *, is_following: bool) -> None:
+        for name in names:
+            if is_following:
+                self.following[name] = None
+            else:
+                self.following.pop(name, None)
 
     def _put_node(self, info: NodeInfo) -> None:
         known = self.nodes.get(info.node)
@@ -367,6 +381,8 @@ class MetadataTable:
             self._count_topic(self.topics[info.name], -1)
         self.topics[info.name] = info
         self._count_topic(info, 1)
+        if info.replication_factor >= DEFAULT_REPLICATION:
+            self.following.pop(info.name, None)
         for partition in changed:
             self._count(partition, 1)
             if partition.partition < len(before):
@@ -402,6 +418,7 @@ class MetadataTable:
     def _drop_topic(self, name: str) -> None:
         invariant(name in self.topics, "deleted topic was not there", topic=name)
         self._count_topic(self.topics[name], -1)
+        self.following.pop(name, None)
         partitions = self.topics.pop(name).partitions
         for partition in partitions:
             del self._by_log[partition.log_id]

@@ -119,6 +119,7 @@ def _check_nodes_left(table: MetadataTable, leaving: NodeInfo) -> None:
         for name, topic in sorted(table.topics.items())
         # The cluster resizes its other topics by itself.
         if topic.role.replicas == "user"
+        and name not in table.following
         and (count := max(len(partition.replicas) for partition in topic.partitions)) > len(left)
     }
     if wide:

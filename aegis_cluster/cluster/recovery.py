@@ -36,6 +36,7 @@ from aegis_cluster.ids import (
     is_internal_topic,
     is_leap,
 )
+from aegis_cluster.limits import RECOVERY_SKIP
 from aegis_cluster.security.acl.table import Acls
 from aegis_cluster.wire.messages.recovery import Choice
 
@@ -125,7 +126,9 @@ def new_start(
             if not left:
                 last = table.recoveries.get(log_id)
                 term = Term((last.term if last else 0) + TERM_LEAP)
-                orphans.append(Choice(log_id, me, term, RecordOffset(0), may_lose=True))
+                skip = 0 if is_internal_topic(name) else RECOVERY_SKIP
+                first = RecordOffset(skip + (last.next_offset if last else 0))
+                orphans.append(Choice(log_id, me, term, first, may_lose=True))
     apply(Recover((), tuple(moved)))
     apply(recover(table, orphans, now_ms))
     # A gateway may have a copy with changes that are lost, which a later version replaces.

@@ -27,7 +27,7 @@ from aegis_cluster.ids import (
     is_internal_topic,
     is_leap,
 )
-from aegis_cluster.limits import RECOVERY_SKIP_MAX
+from aegis_cluster.limits import RECOVERY_SKIP, RECOVERY_SKIP_MAX
 from aegis_cluster.raft.quorum import quorum_size
 from aegis_cluster.wire.messages.recovery import Choice, NewStart
 
@@ -202,7 +202,7 @@ class RecoveryOptions(NamedTuple):
 
     only: the logs to look at; None for all.
     allows_empty: a partition without any replica may begin again.
-    skip: so many offsets are left out where records may be lost.
+    skip: so many offsets are left out where records may be lost, and at least `RECOVERY_SKIP`.
     """
 
     only: Collection[LogId] | None = None
@@ -269,7 +269,7 @@ def _add(
     reached = max([reached, *(each.end_offset for _, each in held if each.is_incomplete)])
     first = reached if end < reached <= end + RECOVERY_SKIP_MAX else end
     if may_lose and not is_internal_topic(name.topic):
-        first = max(first, end + wishes.skip)
+        first = min(first + max(wishes.skip, RECOVERY_SKIP), end + RECOVERY_SKIP_MAX)
     choice = Choice(log_id, member, term, RecordOffset(first), may_lose)
     intact = {holder for holder, replica in held if replica.is_intact and replica.last_index}
     members = partition.replicas if best is None else best.replica.voters

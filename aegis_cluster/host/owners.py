@@ -93,3 +93,11 @@ def make_folders(path: AnyPath, mode: int = 0o777) -> None:
         make_folders(parent)
     with creating(path):
         os.makedirs(path, mode, exist_ok=True)
+
+
+def make_private(directory: AnyPath) -> None:
+    """Let only its owner enter a directory, unless that is another user, as with some volumes."""
+    with suppress(OSError):
+        mode = stat.S_IMODE(os.stat(directory).st_mode)
+        if mode & (stat.S_IRWXG | stat.S_IRWXO):
+            os.chmod(directory, mode & ~(stat.S_IRWXG | stat.S_IRWXO))

@@ -169,14 +169,20 @@ class AccessControl:
 class GatewayListener(NamedTuple):
     """One address of a gateway.
 
-    has_users: the node has `http_users`; without that, logins are passed over.
+    has_users: clients must log in, whatever the ACLs say.
     is_monitor: it is the address for metrics, where a client need not log in.
+    has_keys: the node has some, so logins count even where clients need none.
+    is_closed: clients must log in unless ACLs name the anonymous user.
+    is_exempt: the listener is in `without_login`.
     """
 
     gate: AccessControl
     has_users: bool
     is_monitor: bool = False
     proxy: Proxy = NO_PROXY
+    has_keys: bool = False
+    is_closed: bool = False
+    is_exempt: bool = False
 
     async def admit(self, request: Request, name: str, needs: RouteRequirement) -> None:
         """Give the request its `RequestAccess`. Raises `Refusal`, `Forbidden`, `Unavailable`."""
@@ -202,10 +208,17 @@ class GatewayListener(NamedTuple):
         forwarded_for = request.headers.getlist("x-forwarded-for")
         host = self.proxy.client(request.client.host, forwarded_for) if request.client else ""
         header = request.headers.get("authorization", "")
-        if not self.has_users or (self.is_monitor and not header):
-            return Caller(ANONYMOUS, host)
-        if not header:
-            raise unauthorized(
-                "Authenticate with a name and a password (Basic), or a token (Bearer)."
-            )
-        return Caller(await self.gate.logins.user_of(header, host), host)
+        if header and (self.has_users or self.has_keys):
+            return Caller(await self.gate.logins.user_of(header, host), host)
+        if await self.admits_anonymous():
+            return Caller(ANONYMOUS, host, is_trusted=self.is_exempt)
+        raise unauthorized("Authenticate with a name and a password (Basic), or a token (Bearer).")
+
+    async def admits_anonymous(self) -> bool:
+        if self.is_monitor or self.is_exempt:
+            return True
+        if self.has_users or not self.is_closed:
+            return not self.has_users
+        with suppress(AegisError):
+            await self.gate.load_acls(NODE_RULES_S)
+        return self.gate.acls.names_anonymous

@@ -169,7 +169,7 @@ def refused_data(headers: Mapping[str, str], *, has_users: bool, proxy: Proxy) -
     if headers.get("sec-fetch-site") in OTHER_SITES and not is_allowed:
         return f"A web page of another origin must not read anything here. {OTHER_ORIGINS}"
     if not has_users and may_be_rebound(name) and not proxy.sends_host(name):
-        why = "Without `http_users`, data is only served at an IP address or a name without dots."
+        why = "Without a login, data is only served at an IP address or a name without dots."
         return f"{why} {BEHIND_A_PROXY}"
     return None
 

@@ -109,7 +109,7 @@ class HttpGateway:
         self, session: Session, given: GatewayArguments, examiner: SchemaJobRunner
     ) -> None:
         self.gate = AccessControl(session)
-        self._has_users = given.users
+        self._given = given
         self._proxy = Proxy(given.public_url, given.allowed_origins, given.trusted_proxies)
         board = ShardHeartbeats(given.board) if given.board else None
         node = OwnNode(given.node, given.shards, board, given.certificate)
@@ -119,7 +119,7 @@ class HttpGateway:
             from aegis_cluster.http.data.engines import Engines
             from aegis_cluster.http.data.routes import DataRoutes
 
-            engines = Engines(partial(cluster_of, given))
+            engines = Engines(lambda who: cluster_of(given, None if who.is_trusted else who))
             self._close.append(engines.close)
             more = self._dashboard(session) if given.serves_ui else []
             self._routes = DataRoutes(engines, more, given.memory_share).routes() + self._routes
@@ -143,8 +143,15 @@ class HttpGateway:
 
     def configured(self, host: str, *, is_monitor: bool = False) -> uvicorn.Config:
         """The application and limits of an address at this host."""
+        given = self._given
         entrance = GatewayListener(
-            self.gate, self._has_users, is_monitor, NO_PROXY if is_monitor else self._proxy
+            self.gate,
+            given.users,
+            is_monitor,
+            NO_PROXY if is_monitor else self._proxy,
+            has_keys=given.has_keys,
+            is_closed=given.is_closed,
+            is_exempt=("http_metrics" if is_monitor else "http") in given.without_login,
         )
         return config_of(application(self._routes, entrance, host=host))
 

@@ -27,7 +27,11 @@ def assemble(given: GatewayArguments) -> Server:
     others = {other.name: other.advertised for other in given.others}
     local_broker = Broker(given.node, {FIRST_LISTENER: given.advertised, **others})
     brokers = Brokers(local_broker, cluster, given.nodes[0])
-    security = ("SASL_" if given.users else "") + ("SSL" if given.certificate else "PLAINTEXT")
+    is_exempt = "kafka" in given.without_login
+    is_closed = given.is_closed and not is_exempt
+    security = ("SASL_" if given.users or is_closed else "") + (
+        "SSL" if given.certificate else "PLAINTEXT"
+    )
     settings = Settings(
         given.create_topics,
         given.partitions,
@@ -35,6 +39,9 @@ def assemble(given: GatewayArguments) -> Server:
         security,
         given.memory_share,
         given.has_remote_storage,
+        has_keys=given.has_keys,
+        is_closed=is_closed,
+        is_exempt=is_exempt,
     )
     server = Server(Gateway(cluster, given.node, brokers, settings), HANDLERS, users=given.users)
     brokers.table_sizes = partial(_table_sizes, server)

@@ -42,6 +42,9 @@ class Settings:
     first_join_ms: how long an empty group waits for more members before it gives out partitions.
     security: Kafka's name for how clients connect.
     memory_share: the factor that shrinks its buffers under a memory limit; see `sizing`.
+    has_keys: the node has some, so clients may log in even where they need not.
+    is_closed: clients must log in unless ACLs name the anonymous user.
+    is_exempt: the listener is in `without_login`.
     """
 
     create_topics: bool = True
@@ -50,6 +53,9 @@ class Settings:
     security: str = "PLAINTEXT"
     memory_share: float = 1.0
     has_remote_storage: bool = False
+    has_keys: bool = False
+    is_closed: bool = False
+    is_exempt: bool = False
 
 
 @dataclass(eq=False)

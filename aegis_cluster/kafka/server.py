@@ -73,14 +73,16 @@ class Server:
         self.pacing = gateway.state(GatewayThrottle)  # enforces quotas
         self.rules = gateway.state(GatewayAcls)  # the ACLs
         self.read_bytes = READ_BYTES
-        self._user = None if users else ""
+        self._has_users = users
         self._numbers = itertools.count()
         self._quiet_until = 0.0
         self._unlogged_closes = 0
         """The number of closed connections that the log does not have yet."""
 
     def accept(self, listener: str = FIRST_LISTENER) -> Client:
-        return Client(self, Peer(user=self._user, number=next(self._numbers), listener=listener))
+        is_closed = self.gateway.settings.is_closed and not self.rules.copy.names_anonymous
+        user = None if self._has_users or is_closed else ""
+        return Client(self, Peer(user=user, number=next(self._numbers), listener=listener))
 
     def check_memory(self) -> None:
         """Read less while memory is short, and close the connections that hold most beyond it."""

@@ -62,7 +62,11 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     has_secret: bool = False
     """Whether its keys follow from the secret in its environment instead."""
     users: bool = False
-    """Whether clients must log in."""
+    """Whether clients must log in, whatever the ACLs say."""
+    without_login: tuple[str, ...] = ()
+    """The node's setting of this name."""
+    is_closed: bool = False
+    """Whether a client without a login is refused unless ACLs name the anonymous user."""
     serves_data: bool = False
     """Whether HTTP has the routes of messages and events."""
     serves_ui: bool = False
@@ -85,6 +89,10 @@ class GatewayArguments(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """The issuers of the certificates that clients must have, a PEM file; "": they need none."""
     memory_share: float = 1.0
     """The factor by which a node with little memory scales its buffers."""
+
+    @property
+    def has_keys(self) -> bool:
+        return bool(self.key) or self.has_secret
 
     def written(self) -> str:
         """The argument for the command line."""

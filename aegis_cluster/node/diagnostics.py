@@ -87,7 +87,7 @@ def _listeners(config: NodeConfig) -> list[dict[str, Any]]:
     listeners = [("native", config.listens_at, config.base_port, config.has_keys, config.has_keys)]
     for key, (host, port) in config.gateway_addresses:
         kind = key.removesuffix("_listeners")
-        has_login = {"kafka": config.kafka_users, "http": config.http_users}.get(kind, False)
+        has_login = kind != "http_metrics" and config.asks_login(kind)
         listeners.append((kind, host, port, has_login, has_tls))
     return [
         {
@@ -96,6 +96,7 @@ def _listeners(config: NodeConfig) -> list[dict[str, Any]]:
             "port": port,
             "is_local": is_loopback(host),
             "has_login": has_login,
+            "is_exempt": kind in config.without_login,
             "public_url": config.http_public_url if kind == "http" else None,
             "is_encrypted": is_encrypted,
             "has_data": kind in ("native", "kafka") or (kind == "http" and config.serves_data),

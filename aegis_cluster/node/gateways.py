@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from aegis_cluster import versions
+from aegis_cluster.cluster.closing import is_closed
 from aegis_cluster.config import HostPort, control_endpoint, is_loopback
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host import children, system
@@ -65,14 +67,13 @@ def gateways_of(config: NodeConfig) -> list[Gateway]:
             (name, address, advertised[name]) for name, address, _ in config.kafka_listeners
         )
         reached_at = config.kafka_reached_at
-        users = config.kafka_users
+        users = config.asks_login("kafka")
         gateways.append(Gateway("kafka", KAFKA_MODULE, config.kafka, reached_at, users, others))
     if first := config.http or config.http_metrics:
         metrics = config.http and config.http_metrics
         others = (("http_metrics", metrics, metrics),) if metrics else ()
-        gateways.append(
-            Gateway("http", HTTP_MODULE, first, None, config.http_users, others, not config.http)
-        )
+        users = config.asks_login("http")
+        gateways.append(Gateway("http", HTTP_MODULE, first, None, users, others, not config.http))
     return gateways
 
 
@@ -86,29 +87,22 @@ def warnings_of(config: NodeConfig) -> Iterator[str]:
             " users. Give it keys (`[node.security]`)."
         )
     if config.http and (url := config.http_public_url):
-        if not config.http_users:
-            yield f"Unless the proxy asks for a login, {url} is open to all. Set `http_users`."
+        if not (config.has_keys or config.http_users):
+            yield f"Unless the proxy asks for a login, {url} is open to all. Give the node keys."
         elif not (is_loopback(config.http.host) or config.tls.certificate):
             yield f"HTTP from the proxy to {config.http} is not encrypted. Set `[node.tls]`."
-    anything = "read and write everything"
-    schemas = "read the metrics, and change and delete schemas"
-    for key, name, at, acts in (
-        ("http_users", "HTTP", config.http, anything if config.serves_data else schemas),
-        ("kafka_users", "The Kafka listener", config.kafka, anything),
-    ):
-        if at and not getattr(config, key) and (logins or config.has_keys):
-            who = "on this machine" if is_loopback(at.host) else "on the network"
-            yield (
-                f"{name} has no authentication: unless ACLs forbid it, everybody {who}"
-                f" who reaches {at} can {acts}. Set `{key} = true`."
-            )
     with suppress(OSError):  # the gateway says that it cannot read the file
         if config.tls.key and config.tls.key.stat().st_mode & stat.S_IROTH:
             yield f"Everybody can read the TLS key {config.tls.key}. Run `chmod 600` on it."
 
 
-def arguments_of(config: NodeConfig, cluster_id: str = "", board: int = 0) -> GatewayArguments:
-    """Return the arguments that all gateways of a node get."""
+def arguments_of(
+    config: NodeConfig, cluster_id: str = "", board: int = 0, release: int = versions.NEWEST
+) -> GatewayArguments:
+    """Return the arguments that all gateways of a node get.
+
+    release: that of the node's data.
+    """
     others = [control_endpoint(*peer) for peer in config.others]
     plain = GatewayArguments(
         node=config.node_id,
@@ -117,6 +111,8 @@ def arguments_of(config: NodeConfig, cluster_id: str = "", board: int = 0) -> Ga
         shards=tuple(config.control_endpoint(ShardId(shard)) for shard in range(config.shards)),
         board=board,  # the descriptor of the shared memory with the shards' heartbeats
         insecure=config.insecure,
+        without_login=config.without_login,
+        is_closed=config.has_keys and is_closed(release),
         serves_data=config.serves_data,
         serves_ui=config.http_ui,
         public_url=config.http_public_url or "",

@@ -40,6 +40,7 @@ from aegis_cluster.node.directory.identity import (
 from aegis_cluster.node.directory.lock import lock_directory
 from aegis_cluster.node.directory.removal import require_member
 from aegis_cluster.node.directory.run_file import remove_run_file, write_run_file
+from aegis_cluster.node.directory.secured import check_keys
 from aegis_cluster.node.gateways import (
     BIND_S,
     GatewayProcess,
@@ -149,6 +150,7 @@ def run_node(
                 return True
             config = with_stored_node_id(written)
             _require_ports(config)
+        check_keys(config)
         note_release(disk, directory, versions.FLOOR)
         detach_if_copied(written, config_file, say)  # a copied directory gets a new cluster id
         identity = load_identity(disk, config)
@@ -165,7 +167,7 @@ def run_node(
         for warning in warnings_of(config):
             say(f"WARNING {warning}")
         _fit_memory(config, say)
-        arguments = arguments_of(config, identity.cluster_id, board.descriptor)
+        arguments = arguments_of(config, identity.cluster_id, board.descriptor, identity.release)
         gateways = [
             GatewayProcess(gateway, arguments, notify=partial(log.relay, gateway.name))
             for gateway in gateways_of(config)

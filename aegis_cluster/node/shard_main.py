@@ -126,6 +126,7 @@ def open_shard(
         group_retention_ms=config.group_retention_ms,
         machine=partial(node_diagnostics, config, is_embedded=embedded),
         gateway_keys=gateway_keys(config),
+        has_keys=config.has_keys,
         has_secret=config.has_secret,
         has_gone_back=identity.has_gone_back,  # the disk was restored from an old copy
         first_nodes=identity.first_nodes,

@@ -130,16 +130,19 @@ class TopicSettings:
 
     def keeps_less_than(self, other: TopicSettings) -> bool:
         """Whether these settings remove records that the other ones keep."""
+        drops_remote = self.drops_remote_records and not other.drops_remote_records
+        starts_compacting = self.compacts and not other.compacts
+        return self.expires_sooner_than(other) or drops_remote or starts_compacting
+
+    def expires_sooner_than(self, other: TopicSettings) -> bool:
         limits = [
             (self.retention_ms, other.retention_ms),
             (self.retention_bytes, other.retention_bytes),
         ]
-        expires_sooner = self.deletes and any(
+        return self.deletes and any(
             new is not None and (old is None or new < old or not other.deletes)
             for new, old in limits
         )
-        drops_remote = self.drops_remote_records and not other.drops_remote_records
-        return expires_sooner or drops_remote or (self.compacts and not other.compacts)
 
 
 UNTIERED: Final[dict[str, Any]] = {

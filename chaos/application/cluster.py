@@ -25,6 +25,7 @@ from aegis_cluster.testing.simulator.operations import Operations
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from aegis_cluster.testing.world import World
 from chaos import new_nodes
+from chaos.command_lines import with_yes
 from chaos.restore.run import restore, start_from
 from chaos.users import Users
 
@@ -107,7 +108,8 @@ class Cluster(Users):
 
     def aegis(self, command: str) -> str:
         """Run a real command line, such as "group reset billing --to earliest", for its output."""
-        words, output = [*shlex.split(command), "--bootstrap", self.bootstrap], io.StringIO()
+        words = [*with_yes(shlex.split(command)), "--bootstrap", self.bootstrap]
+        output = io.StringIO()
 
         def is_done() -> bool:
             try:

@@ -338,7 +338,8 @@ _TRANSACTIONS: Final = (
 _RIGHTS: Final = (
     Difference(
         "enabling ACLs",
-        "`aegis acl enable`, without a restart. Before that, ACLs are stored and have no effect.",
+        "A cluster with keys enforces them. Any other stores those that allow, and refuses those"
+        " that deny, until `aegis acl enable --without-keys`.",
         "`authorizer.class.name`. Without it, calls about ACLs answer `SECURITY_DISABLED`.",
     ),
     Difference(

@@ -145,9 +145,9 @@ def test_the_commands_enqueue_show_list_and_cancel_tasks(aegis, engine, capsys):
     )
     assert "in double" in says(f"task show {bad}")
     assert "TypeError" in says(f"task result {bad}", code=1)
-    assert "has failed; it was not cancelled" in says(f"task cancel {bad}", code=1)
+    assert "has failed; it was not cancelled" in says(f"task cancel {bad} --yes", code=1)
     assert late in says("task list jobs --state delayed")
-    assert says(f"task cancel {late}") == f"cancelled {late}\n"
+    assert says(f"task cancel {late} --yes") == f"cancelled {late}\n"
     assert {row["id"] for row in json.loads(says("task list jobs --json"))} == {good, bad, late}
     assert "is unknown" in says("task show jobs:other", code=1)
     assert "not JSON" in says("task enqueue jobs text", code=2)

@@ -137,8 +137,8 @@ def test_verify_names_the_file_and_the_newest_whole_backup(first, capsys):
     assert out.startswith("backup 1 is whole\nbackup 2 is damaged: orders/")
     assert f"{path.name} is missing" in out
     assert "`--backup 1`" in err
-    assert run(["backup", "prune", "saved", "--keep", "1"]) == 1
-    assert run(["backup", "delete", "saved", "2"]) == 0
+    assert run(["backup", "prune", "saved", "--yes", "--keep", "1"]) == 1
+    assert run(["backup", "delete", "saved", "--yes", "2"]) == 0
     assert files("saved") == first
 
 
@@ -150,7 +150,7 @@ def test_pruning_leaves_whole_backups_and_the_files_of_others(first, capsys):
         path.parent.mkdir(exist_ok=True)
         path.write_text("x")
     os.utime(dead, (0, 0))
-    assert run(["backup", "prune", "saved", "--keep", "1", "--json"]) == 0
+    assert run(["backup", "prune", "saved", "--yes", "--keep", "1", "--json"]) == 0
     assert len(json.loads(capsys.readouterr().out)["removed"]) == 1
     assert [path.exists() for path in (foreign, left_over, dead)] == [True, False, False]
     assert len(read_all("saved", 2)) == 505
@@ -159,10 +159,10 @@ def test_pruning_leaves_whole_backups_and_the_files_of_others(first, capsys):
 def test_no_chunk_is_removed_while_a_manifest_cannot_be_read(first, capsys):
     max(Path("saved/backups").iterdir()).write_bytes(b"cut")
     chunks = files("saved/chunks")
-    assert run(["backup", "prune", "saved", "--keep", "1"]) == 1
+    assert run(["backup", "prune", "saved", "--yes", "--keep", "1"]) == 1
     assert run(["backup", "list", "saved"]) == 0
     assert "cannot be read" in capsys.readouterr().out
-    assert run(["backup", "delete", "saved", "1"]) == 0
+    assert run(["backup", "delete", "saved", "--yes", "1"]) == 0
     assert files("saved/chunks") == chunks
 
 
@@ -171,7 +171,7 @@ def test_nothing_is_removed_while_a_backup_is_taken(first, monkeypatch):
 
     async def main():
         async with presence.ArchiveLockFile(open_archive("saved"), presence.CREATING).kept():
-            return await asyncio.to_thread(run, ["backup", "delete", "saved", "1"])
+            return await asyncio.to_thread(run, ["backup", "delete", "saved", "--yes", "1"])
 
     assert asyncio.run(main()) == 1
     assert damages("saved") == [None, None]

@@ -56,7 +56,7 @@ def test_backups_are_taken_checked_restored_and_removed(capsys):
     assert run([*restore, "restored", "--backup", "1"]) == 0
     with sync.StreamingEngine.open("restored") as engine:
         assert {message.payload for message in engine.history("orders", 4_000)} == set(values)
-    assert run(["backup", "delete", location, "2"]) == 0
+    assert run(["backup", "delete", location, "--yes", "2"]) == 0
     assert archive.read(name) is None
     assert not list(archive.entries("running"))
     assert run(["backup", "verify", location]) == 0

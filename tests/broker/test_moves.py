@@ -10,10 +10,10 @@ import pytest
 
 from aegis_cluster import Message, StreamingEngine, versions
 from aegis_cluster.basics.concurrency.tasks import background_tasks
-from aegis_cluster.cli.topics.topic_report import is_behind
 from aegis_cluster.client.admin import moves
 from aegis_cluster.client.admin.status import client_for, cluster_status, finalize
 from aegis_cluster.errors import NotEnoughReplicas
+from aegis_cluster.monitoring.replication import is_behind
 from aegis_cluster.testing import simulated
 from aegis_cluster.wire.messages.moves import (
     AskMoves,

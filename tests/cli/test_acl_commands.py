@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shlex
-from types import SimpleNamespace
 
 import pytest
 
@@ -34,7 +33,11 @@ def cluster(tmp_path):
 def test_rules_are_added_tested_listed_and_removed(aegis, cluster, tmp_path):
     code, said = aegis("acl add --user ann --allow read,write --topic 'orders*'")
     assert (code, "read, write" in said, "ACLs are off" in said) == (0, True, True)
-    aegis("acl add --user '*' --deny write --topic orders.secret")
+    denial = "acl add --user '*' --deny write --topic orders.secret"
+    code, said = aegis(denial)
+    assert (code, "Cannot deny anything" in said) == (1, True)
+    aegis("acl enable --without-keys")
+    assert aegis(denial)[0] == 0
     said = aegis("acl add --user User:ann --producer --topic orders.secret")[1]
     assert "Another ACL still denies it: deny User:* write on topic 'orders.secret'" in said
 
@@ -52,7 +55,7 @@ def test_rules_are_added_tested_listed_and_removed(aegis, cluster, tmp_path):
     assert aegis("acl remove --user ann --allow read --topic orders")[0] == 1  # not the prefix
     assert aegis("acl add --user ann --connector shop")[0] == 0
     with sync.StreamingEngine.open(tmp_path) as engine:
-        assert engine.list_topics() == ["aegis.cdc-control.shop"]
+        assert "aegis.cdc-control.shop" in engine.list_topics()
     assert aegis("acl remove --user ann --all")[0] == 0
     assert [rule["user"] for rule in aegis("acl list --json")[1]["rules"]] == ["*"]
 
@@ -105,15 +108,3 @@ def test_what_would_have_no_effect_is_refused(aegis, line, wanted, request):
 def test_a_directory_has_no_native_listener_to_warn_of(aegis, cluster, caplog):
     code, said = aegis("acl enable --audit")
     assert (code, "native listener" in said + caplog.text) == (0, False), said
-
-
-@pytest.mark.slow
-def test_enabling_names_the_doors_that_are_open(aegis, cluster, monkeypatch):
-    async def status(*_):
-        door = {"kind": "http", "host": "::1", "port": 8081, "has_login": False, "is_local": True}
-        shard = SimpleNamespace(identity={"name": "node-1", "machine": {"doors": [door]}})
-        return SimpleNamespace(nodes={1: [shard]})
-
-    monkeypatch.setattr("aegis_cluster.cli.acl.commands.take_status_snapshot", status)
-    code, said = aegis("acl enable --audit")
-    assert (code, "node-1: HTTP at [::1]:8081 has no authentication" in said) == (0, True)

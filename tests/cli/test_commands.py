@@ -289,20 +289,20 @@ class TestTopics:
         capsys.readouterr()
         assert run(["topic", "list", "--json"]) == 0
         assert json.loads(capsys.readouterr().out) == ["flights"]
-        assert run(["topic", "delete", "flights"]) == 0
+        assert run(["topic", "delete", "flights", "--yes"]) == 0
         assert run(["topic", "list", "--json"]) == 0
         assert capsys.readouterr().out == "deleted flights\n[]\n"
 
     def test_alter(self, flights: FakeEngine, capsys, monkeypatch) -> None:
         monkeypatch.setattr(topic_commands, "_effects", AsyncMock(return_value=[]))
-        wanted = ["--retention", "1d", "--partitions", "12"]
+        wanted = ["--retention", "1d", "--partitions", "12", "--yes"]
         assert run(["topic", "alter", "flights", *wanted]) == 0
         assert capsys.readouterr().out == "altered flights\n"
         assert flights.configs["flights"] == TopicConfig(retention="1d", partitions=12)
         assert run(["topic", "alter", "none", *wanted]) == 1
         assert run(["topic", "alter", "flights"]) == 2
         assert "--retention 1d" in capsys.readouterr().err
-        assert run(["topic", "alter", "flights", "--retention", "soon"]) == 2
+        assert run(["topic", "alter", "flights", "--retention", "soon", "--yes"]) == 2
 
     def test_describe_shows_partitions_and_settings_of_one_topic(
         self,

@@ -15,7 +15,6 @@ import pytest
 from aegis_cluster.cli import app
 from aegis_cluster.cli.doctor.checks import FILES_ADVISED, check_diagnostics, skew
 from aegis_cluster.cli.nodes import node_commands
-from aegis_cluster.cli.nodes.status_report import problems
 from aegis_cluster.host import system
 from aegis_cluster.http.metrics.cluster import (
     ClusterFigures,
@@ -23,6 +22,7 @@ from aegis_cluster.http.metrics.cluster import (
 )
 from aegis_cluster.http.metrics.text import render
 from aegis_cluster.monitoring.groups import Groups
+from aegis_cluster.monitoring.health import problems
 from aegis_cluster.node.diagnostics import low_bytes
 from tests.client.reports import LOG, replica, shard, snapshot_of
 
@@ -37,6 +37,10 @@ RULES = {"rules": "enforce"}
 def door(kind, *, login=False, encrypted=False, local=False):
     at = {"kind": kind, "host": "0.0.0.0", "port": 1, "is_local": local}
     return {"doors": [at | {"has_login": login, "is_encrypted": encrypted}]}
+
+
+def with_keys(facts, **more):
+    return {"doors": door("native", local=True, login=True)["doors"] + facts["doors"], **more}
 
 
 @pytest.mark.parametrize(
@@ -58,9 +62,10 @@ def door(kind, *, login=False, encrypted=False, local=False):
         (door("http", login=True), [("problem", "door_plain")]),
         (door("http_metrics") | RULES, []),
         (door("native", local=True), []),
-        (door("native", local=True) | RULES, [("warning", "door_open")]),
+        (door("native", local=True) | RULES, []),
         (door("native") | RULES, [("problem", "door_open")]),
-        (door("kafka", local=True) | RULES, [("warning", "door_open")]),
+        (with_keys(door("kafka", local=True)), []),
+        (with_keys(door("kafka", local=True), admits_anonymous=True), [("warning", "door_open")]),
         (door("http", local=True, login=True) | RULES, []),
     ],
 )

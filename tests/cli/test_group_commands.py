@@ -41,7 +41,7 @@ def group(engine: FakeEngine, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_an_invalid_offset_is_refused_with_the_time_it_may_mean(
     number: str, time: str | None, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert run(["group", "reset", "billing", "--to", number]) == 1
+    assert run(["group", "reset", "billing", "--to", number, "--yes"]) == 1
     said = capsys.readouterr().err
     assert f"write {time}." in said if time else said.endswith("0 to 5.\n")
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from tests.cluster_directory import Directory
-from tests.waiting import WAIT_MAX_S
+from tests.waiting import WAIT_MAX_S, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -47,16 +45,17 @@ def test_a_worker_can_wait_for_its_cluster(cluster):
         assert worker.wait(WAIT_MAX_S) == 0
 
 
-def test_a_grown_cluster_names_its_single_replicas_and_one_command_adds_more(cluster):
+def test_a_topic_that_named_no_factor_follows_the_cluster_and_any_other_is_a_risk(cluster):
+    def in_sync():
+        topics = cluster.status()["topics"]
+        return {t["name"]: len(t["partitions"][0]["in_sync"]) for t in topics if not t["internal"]}
+
     assert "--allow-outage" in cluster.run("cluster", "chaos", code=1)
-    assert "aegis node add" in cluster.run("cluster", "replicate", code=1)
-    for is_enough in (False, True):
-        with cluster.start("node", "add") as adding:
-            _, notes = adding.communicate(timeout=WAIT_MAX_S)
-        assert adding.returncode == 0, notes
-        assert (b"aegis cluster replicate" in notes) == is_enough
-    assert "orders cannot survive the loss of a node" in cluster.run("cluster", "status")
-    assert json.loads(cluster.run("cluster", "replicate", "--json"))["topics"] == ["orders"]
-    status = cluster.status()
-    (orders,) = (topic for topic in status["topics"] if topic["name"] == "orders")
-    assert len(orders["partitions"][0]["in_sync"]) == 3
+    cluster.run("topic", "create", "scratch", "--replication-factor", "1")
+    for nodes in (2, 3):
+        cluster.run("node", "add", "--wait")
+        wait_until(lambda n=nodes: in_sync() == {"orders": n, "scratch": 1}, "orders has grown")
+    assert "Needs attention: scratch cannot survive" in cluster.run("cluster", "status")
+    assert "scratch cannot survive" in cluster.run("cluster", "status", "--ready", code=1)
+    cluster.run("topic", "alter", "scratch", "--replication-factor", "3")
+    assert "All is well" in cluster.run("cluster", "status", "--wait", "2m")

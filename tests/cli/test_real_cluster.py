@@ -64,7 +64,7 @@ def test_the_status_has_its_documented_fields(whole: Directory) -> None:
         assert sorted(partition["replicas"]) == ["node-1", "node-2", "node-3"]
         assert {"leader", "in_sync", "log_start", "high_watermark"} <= partition.keys()
     assert "node-1" in whole.run("cluster", "status")
-    whole.run("topic", "delete", "shape")
+    whole.run("topic", "delete", "shape", "--yes")
     assert "shape" not in json.loads(whole.run("topic", "list", "--json"))
     assert "shape" in whole.run("topic", "describe", "shape", code=1)
 
@@ -204,7 +204,7 @@ def test_commands_in_a_directory_never_reach_the_cluster_of_another(
     address = nodes[0].config.endpoint
     assert "precious" in second.run("topic", "list", "--bootstrap", address)
     assert "precious" in whole.run("topic", "list")
-    whole.run("topic", "delete", "precious")
+    whole.run("topic", "delete", "precious", "--yes")
 
 
 def test_a_node_ends_when_its_data_directory_is_replaced(tmp_path: Path) -> None:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from aegis_cluster.cli.nodes.status_report import problems
 from aegis_cluster.client.admin.status import node_json, partition_json
+from aegis_cluster.monitoring.health import problems
 from aegis_cluster.wire.messages.records import Status
 from tests.cli.test_internal_logs import explained, printed
 from tests.client.reports import LOG, replica, snapshot_of

@@ -32,6 +32,7 @@ from aegis_cluster.cluster.metadata import (
     RemoveUser,
     ReplaceMember,
     RevokeKeys,
+    SetFollowing,
     SetLastBackup,
     SetMode,
     SetMoveRate,
@@ -162,6 +163,7 @@ STORED_FIELDS = [
         ChangeGrowth("t", Growth(1, 0, ((5, 6),)), PLACEMENTS),
         [7, "change_growth", "t", [1, 0, [[5, 6]]], PLACED],
     ),
+    (SetFollowing(("t",), True), [8, "set_following", ["t"], True]),
     (SetRebalancing(True), [3, "set_rebalancing", True]),
     (SetMoveRate(1_000), [3, "set_move_rate", 1_000]),
 ]

@@ -113,7 +113,12 @@ def test_a_login_that_cannot_be_checked_is_not_called_wrong():
     [
         ('http = "0.0.0.0:8081"', "http_metrics"),
         ('http = "0.0.0.0:8081"\nhttp_users = true', "over TLS"),
-        ('http = "0.0.0.0:8081"\nkafka_users = true\n{tls}', "http_users"),
+        ('http = "0.0.0.0:8081"\nkafka_users = true\n{tls}', "`secret`"),
+        ('http = "0.0.0.0:8081"\nsecret = "0123456789abcdef"\n{tls}', ""),
+        (
+            'http = "0.0.0.0:8081"\nsecret = "0123456789abcdef"\nwithout_login = "http"\n{tls}',
+            "insecure",
+        ),
         ('http = "0.0.0.0:8081"\nhttp_users = true\n{tls}', ""),
         ('http = "127.0.0.1:8081"\nhttp_metrics = "0.0.0.0:9100"', ""),
         ('http_metrics = "0.0.0.0:9100"', ""),

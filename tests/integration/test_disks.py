@@ -347,7 +347,7 @@ def test_a_node_with_a_full_disk_falls_behind_and_recovers_when_there_is_space(
         # Now the log itself fills the disk, and deleting a topic frees space.
         publish(nodes, "large", 60_000, 1_000)
         wait_until(lambda: complaints(nodes, "node-2") != [], "the disk is full", 30)
-        nodes.run("topic", "delete", "large")
+        nodes.run("topic", "delete", "large", "--yes")
         wait_until(lambda: complaints(nodes, "node-2") == [], "there is room again", 30)
         again = publish(nodes, "kept", 100)
         wait_whole(nodes, "node-2", "kept")

@@ -131,16 +131,18 @@ def test_kills_lose_no_message_and_redeliver_no_acknowledged_one(tmp_path: Path)
         replayed = nodes.run("queue", "replay", "numbers", "work", "--only", "parked")
         assert replayed.strip() == "replayed 0"
         assert json.loads(nodes.run("queue", "parked", "numbers", "work", "--json")) == []
-        nodes.run("queue", "reset", "numbers", "work", "--to", "earliest", code=1)
+        nodes.run("queue", "reset", "numbers", "work", "--yes", "--to", "earliest", code=1)
         for process in processes:
             process.kill()
             process.wait()
         await asyncio.to_thread(wait_until, lambda: not consumers(nodes), "nobody is in it", 40)
-        moved = nodes.run("queue", "reset", "numbers", "work", "--to", "earliest", "--json")
+        moved = nodes.run(
+            "queue", "reset", "numbers", "work", "--yes", "--to", "earliest", "--json"
+        )
         assert [message["offset"] for message in json.loads(moved)] == [0, 0]
         shown = json.loads(nodes.run("queue", "describe", "numbers", "work", "--json"))
         assert sum(partition["lag"] for partition in shown["partitions"]) == COUNT
-        nodes.run("queue", "delete", "numbers", "work")
+        nodes.run("queue", "delete", "numbers", "work", "--yes")
         nodes.run("queue", "describe", "numbers", "work", code=1)
 
     try:

@@ -14,7 +14,7 @@ import pytest
 from aegis_cluster import Background, Message, Schedule, Worker
 from aegis_cluster.broker.groups import reports
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
-from aegis_cluster.cli.consumers.consumer_commands import consumer_problems, show_consumers
+from aegis_cluster.cli.consumers.consumer_commands import show_consumers
 from aegis_cluster.client import reporter
 from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.errors import Forbidden, Misuse
@@ -22,6 +22,7 @@ from aegis_cluster.event import Event, EventStore, Projection, ProjectionRunner
 from aegis_cluster.http.metrics.consumers import consumer_metrics
 from aegis_cluster.monitoring import lookup
 from aegis_cluster.monitoring.consumer_collector import collector_of
+from aegis_cluster.monitoring.health import consumer_problems
 from aegis_cluster.monitoring.states import STUCK_S, summary_of
 from aegis_cluster.stream import StreamProcessor
 from aegis_cluster.wire.report_rights import REDACTED

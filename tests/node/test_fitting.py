@@ -14,6 +14,7 @@ from aegis_cluster.cli.nodes import status_report
 from aegis_cluster.host import sizing
 from aegis_cluster.host.control_group import Cgroup
 from aegis_cluster.limits import MIB
+from aegis_cluster.monitoring import health
 from aegis_cluster.node import deaths
 from aegis_cluster.node.diagnostics import machine_diagnostics, node_diagnostics
 from aegis_cluster.node.log import NodeLog, last_lines, stuck_line
@@ -122,7 +123,7 @@ def test_a_kill_for_memory_needs_attention_for_an_hour_and_is_reported_for_a_day
             "killed_for_memory",
             "process_died",
         }
-        verdict = list(status_report._short_of_memory({"nodes": nodes}))
+        verdict = list(health._short_of_memory({"nodes": nodes}))
         return verdict, "".join(status_report._deaths(nodes)), codes
 
     noted = deaths.ProcessExitLog(

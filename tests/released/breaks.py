@@ -10,6 +10,13 @@ BREAKS = (
     "subscription ",
     "cluster recover --dry-run --json.json.finalizes",
     "partition recover pair/0 pair/1 pair/2 --dry-run --json.json.finalizes",
+    # Security and operation
+    "aegis acl disable",
+    "acl disable ",
+    "aegis cluster replicate",
+    "cluster replicate ",
+    "aegis cluster recover --skip-offsets",
+    "aegis partition recover --skip-offsets",
 )
 
 

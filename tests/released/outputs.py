@@ -26,6 +26,7 @@ from aegis_cluster.errors import ProducerFenced, TransactionAborted
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of, load_nodes
 from aegis_cluster.stream import TableSink
+from chaos.command_lines import with_yes
 from chaos.rolling.programs import Program
 from tests.released.describe import by_lines
 from tests.released.secret_cluster import SecretCluster
@@ -264,7 +265,6 @@ backup prune backups --keep 1 --json
 backup delete backups 2 --json
 acl log --json
 acl refusals --json
-acl disable --json
 acl remove --user bob --all --json
 doctor --all --json
 cluster kill --json node-1
@@ -276,7 +276,6 @@ THREE_NODES = """
 cluster up --base-port PORT --json
 kafka up --port KAFKA --json
 kafka status --json
-cluster replicate --json
 cluster chaos --for 1s --seed 1 --json
 topic create pair --partitions 3 --replication-factor 2 --json
 node drain node-3 --dry-run --json
@@ -345,7 +344,7 @@ def read(text: str) -> Any:
 def aegis(words: list[str]) -> tuple[int, Any]:
     """Run a command in this process; return its exit code and its JSON."""
     with CliRunner().isolation(input=PASSWORD) as (output, errors, _):
-        code = run(words)
+        code = run(with_yes(words))
         sys.stdout.flush()
         text, notes = output.getvalue().decode(), errors.getvalue().decode()
     sys.stderr.write(notes)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import io
 import json
-import os
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -102,7 +100,7 @@ def test_it_refuses_until_each_reader_is_removed_by_the_named_command(engine, ae
         "aegis stream remove app",
     ]
     for command in commands:
-        aegis(command.removeprefix("aegis ") + " --yes" * ("remove" in command))
+        aegis(command.removeprefix("aegis ") + " --yes")
     aegis("cdc remove sqlite:shop.db --yes")
     assert state(shop) == before
     assert [name for _, name, _ in copy.schema() if "autoindex" not in name] == ["users"]
@@ -124,13 +122,7 @@ def test_a_file_whose_cluster_is_gone_keeps_its_rowids_and_sequences(engine, aeg
     assert shop.schema() != before
 
     monkeypatch.delenv("AEGIS_BOOTSTRAP")
-    for answer, code in ((b"n\n", 1), (b"y\n", 0)):
-        reading, writing = os.pipe()
-        os.write(writing, answer)
-        os.close(writing)
-        with io.open(reading) as piped:  # noqa: UP020 - a descriptor
-            monkeypatch.setattr("sys.stdin", piped)
-            aegis("cdc remove sqlite:shop.db --only database", code)
+    aegis("cdc remove sqlite:shop.db --only database --yes")
     assert shop.schema() == before
     assert shop.ask("SELECT rowid FROM log") == [(5,)]
     assert shop.ask("SELECT * FROM sqlite_sequence") == [("counted", 7)]
@@ -184,8 +176,8 @@ def test_a_dropped_column_loses_no_change(engine, aegis):
         USERS, ANN, "ALTER TABLE users ADD pager", "CREATE UNIQUE INDEX u ON users (lower(name))"
     )
     use(engine, shop.url)
-    assert "did you mean" in aegis("cdc drop-column sqlite:shop.db users fx", code=1)
-    aegis("cdc drop-column sqlite:shop.db USERS Fax")
+    assert "did you mean" in aegis("cdc drop-column sqlite:shop.db users fx --yes", code=1)
+    aegis("cdc drop-column sqlite:shop.db USERS Fax --yes")
     with closing(sqlite3.connect(shop.path, isolation_level=None)) as connection:
         with pytest.raises(Misuse, match="after BEGIN"):
             release_column(connection, "users", "pager")

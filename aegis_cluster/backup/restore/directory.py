@@ -22,6 +22,7 @@ from aegis_cluster.backup.restore.remote import NewRemoteStorage
 from aegis_cluster.backup.restore.replicas import NewNode
 from aegis_cluster.backup.restore.security import SavedSecurity, security_of
 from aegis_cluster.backup.restore.staging import DOWNLOADS, require_empty, staged
+from aegis_cluster.cluster.closing import without_anonymous
 from aegis_cluster.errors import (
     BackupDamaged,
     ConfigError,
@@ -38,6 +39,7 @@ from aegis_cluster.node.directory.identity import (
     make_directory,
     write_identity,
 )
+from aegis_cluster.node.directory.secured import note_secured
 from aegis_cluster.node.in_process import FIRST_ADDRESS, NODE_NAME
 from aegis_cluster.node.local_cluster.local_keys import act_as
 from aegis_cluster.node.local_cluster.node_files import (
@@ -91,7 +93,7 @@ def restore_directory(
 
     wanted: the nodes, by default as many as the backup's cluster had; None for an embedded engine.
     replicas: the replication factor of users' topics; None: as close to the old one as possible.
-    without_keys: make none although the ACLs need them.
+    without_keys: make none although the old cluster had keys.
 
     Raises `ConfigError`, `BackupDamaged`, `DiskFull`, `StorageFailed`.
     """
@@ -125,14 +127,20 @@ def restore_directory(
                         None if wanted is None else wanted.remote_storage
                     ),
                 )
+                needs_keys = restored.security.needs_keys and not without_keys
+                for config in configs:
+                    if needs_keys:
+                        note_secured(config.data)
                 if wanted is not None:
-                    secure = wanted.secure or (restored.security.needs_keys and not without_keys)
+                    secure = wanted.secure or needs_keys
                     wanted, restored = (
                         wanted._replace(secure=secure),
                         restored._replace(has_keys=secure),
                     )
                     _write_node_files(disk, Path(folder), wanted, restored.security)
                     owners.chown_tree(folder)
+    if wanted is None:
+        owners.make_private(path)
     return restored
 
 
@@ -215,6 +223,9 @@ def write_node_directories(
             *initial_member.member, config.name, *config.address, config.shards, "restored"
         )
         nodes.append(NewNode(info, disk, str(config.data), store or StoreLimits()))
+    security = security_of(saved.table, saved.backup.manifest.had_keys)
+    if security.had_keys or any(config.has_keys for config in configs):
+        without_anonymous(saved.table)
     cluster = NewCluster(saved, nodes, replicas, grows_to, remote)
     backup = saved.backup
     downloads = Downloads(backup.archive, disk, f"{folder}/{DOWNLOADS}")
@@ -238,7 +249,6 @@ def write_node_directories(
     plan = FormatPlan(cluster_id, tuple(initial_members), versions.NEWEST)
     for node, initial_member in zip(nodes, initial_members, strict=True):
         write_identity(disk, node.directory, plan.identity_of(initial_member))
-    security = security_of(saved.table, backup.manifest.had_keys)
     return RestoredCluster(cluster_id, count, summary, resumed_bytes, security)
 
 

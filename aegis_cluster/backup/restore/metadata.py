@@ -11,11 +11,12 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from aegis_cluster import versions
-from aegis_cluster.cluster.controller import DEFAULT_REPLICATION
+from aegis_cluster.cluster.following import may_follow
 from aegis_cluster.cluster.internal_logs import size_for
 from aegis_cluster.cluster.metadata_table import MetadataTable, TableLoader
 from aegis_cluster.cluster.placement import new_partitions
 from aegis_cluster.ids import is_internal_topic
+from aegis_cluster.limits import DEFAULT_REPLICATION
 from aegis_cluster.wire.descriptions import topic_to_fields
 
 if TYPE_CHECKING:
@@ -35,15 +36,14 @@ def table_for(
     table.nodes = {node.node: node for node in nodes}
     table.quotas_index = min(old.quotas_index, 1)  # the new log begins again
     table.release = versions.NEWEST  # a new cluster has no older release to go back to
+    old_nodes = len(old.hosting_nodes())
     # The size of the cluster's own topics depends on that of the others.
     for topic in sorted(old.topics.values(), key=lambda t: (is_internal_topic(t.name), t.name)):
         if is_internal_topic(topic.name):
             count = size_for(table, len(nodes))
         else:
             had = old.factors.get(topic.name, topic.replication_factor)
-            wanted = replicas or replicas_for(
-                had, len(old.hosting_nodes()), max(len(nodes), grows_to)
-            )
+            wanted = replicas or replicas_for(had, old_nodes, max(len(nodes), grows_to))
             count = min(wanted, len(nodes))
             if wanted > count:
                 table.factors[topic.name] = wanted
@@ -53,6 +53,9 @@ def table_for(
             for partition, new in zip(topic.partitions, placed, strict=True)
         )
         loader.add(["topics", topic_to_fields(replace(topic, partitions=partitions))])
+        wants_more = topic.replication_factor >= min(old_nodes, DEFAULT_REPLICATION)
+        if replicas is None and wants_more and may_follow(table.topics[topic.name], table.release):
+            table.following[topic.name] = None
     return table
 
 

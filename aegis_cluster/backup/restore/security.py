@@ -1,7 +1,6 @@
 """The security of a restored cluster. ACLs and users are in a backup; key pairs and listeners not.
 
-The rule it protects: ACLs that were enforced for native clients still are, unless the operator
-decides otherwise.
+A cluster that had keys has keys again, unless the operator decides otherwise.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.cluster.acls import KeyUsers, has_administrator
 from aegis_cluster.node.local_cluster.local_keys import CLIENT, can_name_client
-from aegis_cluster.security.acl.model import ADMINISTER, ANY, Caller, Mode, user_of
+from aegis_cluster.security.acl.model import ADMINISTER, ANONYMOUS, ANY, Caller, Kind, Mode
 from aegis_cluster.security.acl.rules import decide
 
 if TYPE_CHECKING:
@@ -26,6 +25,7 @@ class SavedSecurity(NamedTuple):
     has_logins: it has users with passwords or tokens.
     local_administrator: one for whom a key pair can be made, and who may connect from this machine.
     credentials: the users that have a valid credential.
+    has_anonymous: clients without a login had rights.
     """
 
     had_keys: bool | None
@@ -34,17 +34,19 @@ class SavedSecurity(NamedTuple):
     administrators: list[str]
     local_administrator: str | None
     credentials: list[str]
+    has_anonymous: bool
 
     @property
     def needs_keys(self) -> bool:
-        """Whether its ACLs applied to native clients. With keys, there is an administrator."""
-        had_keys = bool(self.administrators) if self.had_keys is None else self.had_keys
-        return self.enforces_acls and had_keys
+        """Whether it had keys. For a backup that does not say, its administrators show that."""
+        if self.had_keys is None:
+            return self.enforces_acls and bool(self.administrators)
+        return self.had_keys
 
 
 def security_of(table: MetadataTable, had_keys: bool | None) -> SavedSecurity:
     rules = table.acls.rules
-    named = {user_of(rule.principal) or ANY for rule in rules} - {ANY, CLIENT}
+    named = rules.users(Kind.CLUSTER) - {ANY, ANONYMOUS, CLIENT}
     administrators = [
         user
         for user in (CLIENT, *sorted(named))
@@ -58,6 +60,9 @@ def security_of(table: MetadataTable, had_keys: bool | None) -> SavedSecurity:
     enforces = table.acls.mode is Mode.ENFORCE
     has_logins = bool(table.users or table.tokens)
     users = {user for key, user in table.issued_keys.items() if key not in table.revoked_keys}
+    # Without any administrator in its ACLs, the new cluster makes `CLIENT` one.
+    first = next(local, None if administrators else CLIENT)
+    has_anonymous = rules.allows_something(ANONYMOUS)
     return SavedSecurity(
-        had_keys, enforces, has_logins, administrators, next(local, None), sorted(users)
+        had_keys, enforces, has_logins, administrators, first, sorted(users), has_anonymous
     )

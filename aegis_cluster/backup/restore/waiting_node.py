@@ -49,7 +49,12 @@ LOCK: Final = f"restore-lock{TEMPORARY_SUFFIX}"
 
 
 def restore_node(
-    backup: Backup, config: NodeConfig, *, replicas: int | None, progress: Progress
+    backup: Backup,
+    config: NodeConfig,
+    *,
+    replicas: int | None,
+    progress: Progress,
+    without_keys: bool = False,
 ) -> RestoredCluster:
     """Restore a backup into a node's empty directory, or resume that.
 
@@ -59,6 +64,12 @@ def restore_node(
         raise ConfigError(
             f"{config.name} has a cluster, and a restore replaces nothing. To give that cluster up,"
             " stop all nodes, empty their directories, and start them again."
+        )
+    if backup.manifest.had_keys and not (config.has_keys or without_keys):
+        raise ConfigError(
+            f"The backup is of a cluster with keys, and {config.name} has none, so every client"
+            " could read and change the restored data. Give the nodes a secret, or accept that with"
+            " --without-keys."
         )
     asyncio.run(_require_waiting_peers(config))
     disk = RealDisk()

@@ -21,6 +21,7 @@ import msgspec
 from aegis_cluster.basics.names import is_pattern
 from aegis_cluster.basics.topic_roles import is_changelog
 from aegis_cluster.broker.acl.audit_text import changes_of
+from aegis_cluster.broker.acl.closing import require_closed
 from aegis_cluster.broker.acl.permissions import (
     OPERATING,
     REQUEST_PERMISSIONS,
@@ -172,6 +173,8 @@ class Authorization:
                 user=client.caller.user,
             )
         if table.acls.mode is Mode.OFF:
+            if self._metadata.is_fresh:  # otherwise it is a repair, which needs no controller
+                require_closed(self._env)
             return True
         if client.named is not None and client.caller is client.key_owner:
             self._refuse_impersonation(client.caller, request)

@@ -6,6 +6,7 @@ import logging
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.broker.metadata.keys import ISSUED, keys_of
 from aegis_cluster.broker.metadata.requests import reply_with_log_index
 from aegis_cluster.cluster.acls import KeyUsers, has_administrator
 from aegis_cluster.cluster.users import issue_key, revoke_keys
@@ -20,8 +21,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
 
 CHECK_MS: Final = 1_000
-ISSUED: Final = "credential"
-"""Stands for the file of a key that the cluster has issued."""
 
 log = logging.getLogger(__name__)
 
@@ -88,17 +87,3 @@ class KeyRequests:
                     f"{key.file!r} holds a key of the user {key.user!r}, despite its name."
                 )
         return keys
-
-
-def keys_of(env: Environment) -> list[Key]:
-    """Return the client keys in this node's files, and those that the cluster has issued."""
-    gateways = [
-        *env.context.gateway_keys,
-        *(info.gateway_key for info in env.metadata.nodes.values()),
-    ]
-    states = dict.fromkeys(env.metadata.revoked_keys, "revoked") | dict.fromkeys(
-        gateways, "gateway"
-    )
-    issued = ((user, public, ISSUED) for public, user in env.metadata.issued_keys.items())
-    keys = (*env.context.client_keys(), *issued)
-    return [Key(user, public, file, states.get(public, "active")) for user, public, file in keys]

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.broker.acl.client_keys import KeyRequests, keys_of
+from aegis_cluster.broker.acl.client_keys import KeyRequests
+from aegis_cluster.broker.acl.closing import require_closed
+from aegis_cluster.broker.metadata.keys import key_owners
 from aegis_cluster.broker.metadata.requests import reply_with_log_index
 from aegis_cluster.cluster import acls as decisions
+from aegis_cluster.cluster.closing import FIRST_ADMINISTRATORS
 from aegis_cluster.errors import NotReady
 from aegis_cluster.ids import METADATA_LOG
 from aegis_cluster.security.acl.model import Mode
@@ -74,10 +77,7 @@ class AclRequests:
         if client.key_owner is None:
             return None
         has_secret = self._env.context.has_secret
-        return decisions.KeyUsers(self._key_owners(), client.key_owner.host, has_secret)
-
-    def _key_owners(self) -> set[str]:
-        return {key.user for key in keys_of(self._env) if key.state == "active"}
+        return decisions.KeyUsers(key_owners(self._env), client.key_owner.host, has_secret)
 
     def report(self) -> list[dict[str, Any]]:
         """Warn if the last administrator's key was withdrawn, which a node cannot refuse."""
@@ -85,12 +85,13 @@ class AclRequests:
         acls = self._env.metadata.acls
         if acls.mode is not Mode.ENFORCE or env.context.shard or not env.context.client_keys():
             return []
-        if decisions.has_administrator(acls.rules, decisions.KeyUsers(self._key_owners(), "")):
+        if decisions.has_administrator(acls.rules, decisions.KeyUsers(key_owners(env), "")):
             return []
+        name = next(iter(decisions.administrators_in(acls.rules)), FIRST_ADMINISTRATORS[0])
         why = (
             f"{env.context.name} accepts no key of an administrator, so nobody can change the"
-            " ACLs there. Make a key with the name of one (`aegis keys new NAME`), and copy its"
-            " .pub file among the clients of all nodes."
+            f" ACLs there. Make one (`aegis keys new {name}`), and copy its .pub file among the"
+            " clients of all nodes."
         )
         return [{"group": METADATA_LOG, "topic": "", "about": "rights", "why": why}]
 
@@ -98,6 +99,7 @@ class AclRequests:
         acls = self._env.metadata.acls
         if not self._metadata.is_fresh or (request.version or 0) > acls.version:
             raise NotReady("This node has not caught up with the cluster's metadata.")
+        require_closed(self._env)
         changed = None if request.version is None else acls.changes.since(request.version)
         listed = list(acls.rules) if changed is None else changed
         added = in_chunks([rule for rule in listed if rule in acls.rules])

@@ -13,10 +13,12 @@ from aegis_cluster.broker.majority import missing_majority, wanted_voters
 from aegis_cluster.broker.metadata.initial_members import unregistered_members
 from aegis_cluster.broker.replica.expiry import backlog_bytes
 from aegis_cluster.broker.replica.replicas import REPLICA_REMOVED
+from aegis_cluster.cluster.closing import is_closed
 from aegis_cluster.errors import Corruption
 from aegis_cluster.ids import NodeId
 from aegis_cluster.limits import MIB, OPEN_TRANSACTIONS_PER_PARTITION_MAX
 from aegis_cluster.raft.progress import ReplicationState
+from aegis_cluster.security.acl.model import ANONYMOUS
 from aegis_cluster.wire.messages.records import AskStatus, ReplicaReport, Status
 
 if TYPE_CHECKING:
@@ -78,6 +80,8 @@ class StatusRequests:
             "gateway_tables": self.gateway.tables if logs is None else None,
             "remote_storage": context.remote_storage or None,
             "rules": env.metadata.acls.mode.value,
+            "admits_anonymous": not is_closed(env.metadata.release)
+            or env.metadata.acls.rules.allows_something(ANONYMOUS),
             "last_backup_ms": env.metadata.last_backup_ms,
             "failed_backups": env.metadata.failed_backups,
             # Users' topics that have lost replicas in a recovery from a lost majority.

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata import Command
     from aegis_cluster.cluster.metadata_table import MetadataTable
 
-    Decide = Callable[[MetadataTable], Command | None]
+    Decide = Callable[[MetadataTable], Command | list[Command] | None]
     Answer = Callable[[Command | AegisError | None, LogIndex], None]
 
 
@@ -40,7 +40,8 @@ class Controller:
         """Decide on one request and append the resulting command.
 
         `answer` is called once the decision is committed. It gets the command, None for no change,
-        or the error, and the index that the decision depends on.
+        or the error, and the index that the decision depends on. Of several commands it gets the
+        last; if the controller fails, only the first few may be committed.
         """
         partition = self._env.partitions.get(METADATA_LOG)
         if partition is None:
@@ -51,15 +52,15 @@ class Controller:
             return
         state_machine = partition.state.of(MetadataStateMachine)
         is_proposer = False
-        result: Command | Refused | None
+        result: Command | Refused | None = None
         try:
             # A new cluster's log begins with its finalized release (like Kafka's metadata version),
             # which decisions depend on. `ahead` is the metadata with all uncommitted commands.
             if raised := missing_finalize_command(state_machine.ahead, self._env.context.finalized):
                 _append(partition, raised)
-            result = decide(state_machine.ahead)
-            if result is not None:
-                _append(partition, result)
+            for command in as_commands(decide(state_machine.ahead)):
+                _append(partition, command)
+                result = command
                 is_proposer = True
         except Refused as refusal:
             result = refusal
@@ -70,6 +71,12 @@ class Controller:
             lambda error: answer(error, index),
             is_proposer=is_proposer,
         )
+
+
+def as_commands(decision: Command | list[Command] | None) -> list[Command]:
+    if decision is None:
+        return []
+    return decision if isinstance(decision, list) else [decision]
 
 
 def _append(partition: Partition, command: Command) -> None:

@@ -18,16 +18,19 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import versions
+from aegis_cluster.broker.metadata.keys import key_owners
 from aegis_cluster.broker.network.transport import PeerKey
-from aegis_cluster.cluster import controller
+from aegis_cluster.cluster import closing, controller, following
 from aegis_cluster.errors import AegisError, NotReady
 from aegis_cluster.ids import LogIndex, ShardId
+from aegis_cluster.security.acl.open_listeners import kinds_without_login
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.metadata.controller import Controller
     from aegis_cluster.cluster.controller import Running
     from aegis_cluster.cluster.metadata import Command
+    from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.wire.descriptions import NodeInfo
 
     Answer = Callable[[Command | AegisError | None, LogIndex], None]
@@ -106,7 +109,11 @@ class UpgradeFinalizer:
     # ---- on the controller
 
     def finalize(
-        self, answer: Answer, release: int = versions.NEWEST, without: Sequence[str] = ()
+        self,
+        answer: Answer,
+        release: int = versions.NEWEST,
+        without: Sequence[str] = (),
+        open_listeners: Sequence[str] = (),
     ) -> None:
         """Finalize the cluster at a release, however many lie between.
 
@@ -114,6 +121,7 @@ class UpgradeFinalizer:
         impossible. After `NotReady` the caller may try again.
 
         without: the names of nodes that the operator has given up, which need not answer.
+        open_listeners: those of the other nodes; see `kinds_without_login`.
         """
 
         def decided(result: Command | AegisError | None, index: LogIndex) -> None:
@@ -121,15 +129,25 @@ class UpgradeFinalizer:
                 result = NotReady("This node is still recording that the cluster is finalized.")
             answer(result, index)
 
-        self._controller.submit(
-            lambda table: controller.finalize(
-                table,
-                {node: self._running(info) for node, info in table.nodes.items()},
-                release,
-                without,
-            ),
-            decided,
-        )
+        def decide(table: MetadataTable) -> list[Command]:
+            running = {node: self._running(info) for node, info in table.nodes.items()}
+            command = controller.finalize(table, running, release, without)
+            if command is None:
+                return []
+            closing_first = self._closing(table, release, open_listeners)
+            return [*closing_first, command, *following.on_upgrade(table, release)]
+
+        self._controller.submit(decide, decided)
+
+    def _closing(
+        self, table: MetadataTable, release: int, open_listeners: Sequence[str]
+    ) -> list[Command]:
+        env = self._env
+        is_due = closing.is_closed(release) and not closing.is_closed(table.release)
+        if not (env.context.has_keys and is_due):
+            return []
+        listeners = {*open_listeners, *kinds_without_login(env.context.machine())}
+        return closing.on_upgrade(table, key_owners(env), listeners)
 
     def begins_for(self, wanted: str, release: int) -> bool:
         """Whether this node finalizes its cluster by itself now.

@@ -1,8 +1,9 @@
-"""Lets nodes join, and keeps the replica counts of internal topics fitting, as controller."""
+"""Lets nodes join, and keeps the replica counts of topics fitting, as controller."""
 
 from __future__ import annotations
 
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.metadata.addresses import first_shard
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import NodeInfo
 
 EVERY_MS: Final = 250
+RESIZED_AT_ONCE: Final = 20
 
 
 class JoinRequests:
@@ -36,7 +38,7 @@ class JoinRequests:
         self._env = env
         self._controller = controller
         self._sized_at = LogIndex(0)
-        """The index of the last metadata table whose internal topics needed no change."""
+        """The index of the last metadata table whose topics needed no change."""
         env.registry.register(
             handlers={AddNode: self._add},
             peer_handlers={RegisterNode: self._register},
@@ -128,11 +130,13 @@ class JoinRequests:
         table = env.metadata
         if partition is None or not partition.is_ready_leader or table.index == self._sized_at:
             return
-        if next(internal_logs.to_resize(table), None) is None:
+        due = list(islice(internal_logs.to_resize(table), RESIZED_AT_ONCE))
+        if not due:
             self._sized_at = table.index
             return
         down = (table.nodes.keys() - self._running()) | env.unreachable_or_full_nodes()
-        self._controller.submit(partial(internal_logs.resized, down=down), _ignore)
+        for _ in due:
+            self._controller.submit(partial(internal_logs.resized, down=down), _ignore)
 
 
 def _ignore(_result: Any, _index: LogIndex) -> None:

@@ -12,7 +12,7 @@ from aegis_cluster.broker.majority import not_caught_up
 from aegis_cluster.broker.metadata.growth import GrowthAttempts
 from aegis_cluster.broker.network.exchange import OwnExchange, ResultCollector, error_result
 from aegis_cluster.cluster import controller
-from aegis_cluster.cluster.metadata import GrantProducerIds
+from aegis_cluster.cluster.metadata import GrantProducerIds, SetFollowing
 from aegis_cluster.errors import (
     AegisError,
     InvalidTopic,
@@ -22,7 +22,7 @@ from aegis_cluster.errors import (
     Throttled,
 )
 from aegis_cluster.ids import is_internal_topic
-from aegis_cluster.limits import REQUESTS_WAITING_MAX, TOPIC_PARTITIONS_MAX
+from aegis_cluster.limits import DEFAULT_REPLICATION, REQUESTS_WAITING_MAX, TOPIC_PARTITIONS_MAX
 from aegis_cluster.security.acl.model import BACK_UP, Kind, Operation, Permission
 from aegis_cluster.wire.descriptions import (
     TopicSettings,
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.metadata.known import Metadata
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.records.fetch import Fetches
-    from aegis_cluster.cluster.metadata import AlterTopic, Command, CreateTopic
+    from aegis_cluster.cluster.metadata import Command, CreateTopic
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.ids import LogId, LogIndex
     from aegis_cluster.security.acl.model import Caller
@@ -232,7 +232,7 @@ class MetadataRequests:
             self._require_files(name, more, known.replication_factor)
         has_to_grow = False
 
-        def decide(table: MetadataTable) -> AlterTopic | None:
+        def decide(table: MetadataTable) -> list[Command]:
             nonlocal has_to_grow
             command = controller.alter_topic(
                 table,
@@ -249,7 +249,12 @@ class MetadataRequests:
             # An import does not know at which offsets its source has grown.
             keeps_order &= command is not None and not command.settings.is_importing
             has_to_grow = keeps_order and command is not None and bool(command.added)
-            return None if has_to_grow else command
+            if has_to_grow:
+                return []
+            commands: list[Command] = [] if command is None else [command]
+            if replicas is not None and name in table.following:  # the factor is chosen now
+                commands.insert(0, SetFollowing((name,), is_following=False))
+            return commands
 
         def answer(result: Command | AegisError | None, index: LogIndex) -> None:
             if result is None and has_to_grow and partitions is not None:
@@ -316,7 +321,7 @@ class MetadataRequests:
         if partitions > TOPIC_PARTITIONS_MAX:
             return  # the controller refuses this number
         nodes = max(1, len(self._env.metadata.nodes))
-        factor = min(nodes, controller.DEFAULT_REPLICATION if replicas is None else replicas)
+        factor = min(nodes, DEFAULT_REPLICATION if replicas is None else replicas)
         count = -(-partitions * factor // (nodes * self._env.context.shards))
         pending = self._controller.pending_logs() * factor // (nodes * self._env.context.shards)
         waiting = self._waiting_replicas() + pending
@@ -345,7 +350,8 @@ class MetadataRequests:
 
         if not request.wanted:
             without = request.without if isinstance(request.without, list) else ()
-            self._finalizing.finalize(answer, without=without)
+            listeners = request.open_listeners if isinstance(request.open_listeners, list) else ()
+            self._finalizing.finalize(answer, without=without, open_listeners=listeners)
         elif self._finalizing.begins_for(request.wanted, versions.needed_for(request.wanted)):
             exchange.reply(messages.Finalized(index=0, why=_FINALIZES))
         else:

@@ -146,7 +146,7 @@ class Mover:
     def _submit(self, decide: Any) -> None:
         """Append a command, unless an operator or an election has come between."""
 
-        def decide_for_intent(table: MetadataTable) -> Command | None:
+        def decide_for_intent(table: MetadataTable) -> Command | list[Command] | None:
             return decide(table) if self._intent_of(table) == self._intent else None
 
         self._controller.submit(decide_for_intent, self._log_result)
@@ -191,6 +191,8 @@ class Mover:
         return known is not None and self._env.now_ms - known[1] >= STALLED_MS
 
 
-def _activate_new_node(node: NodeId, table: MetadataTable) -> Command:
-    """Begin the rebalance that is due for a new node, and in the next round note that."""
-    return moves.set_rebalancing(table, is_on=True) or SetNodeState(node, NodeState.ACTIVE)
+def _activate_new_node(node: NodeId, table: MetadataTable) -> list[Command]:
+    """Begin the rebalance that is due for a new node, and note that in the same step. An empty
+    plan could end the rebalance between two steps, again and again."""
+    commands = moves.set_rebalancing(table, is_on=True), SetNodeState(node, NodeState.ACTIVE)
+    return [command for command in commands if command is not None]

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.broker.metadata.controller import as_commands
 from aegis_cluster.broker.metadata.initial_members import unregistered_members
 from aegis_cluster.broker.metadata.requests import reply_with_log_index
 from aegis_cluster.broker.moves.mover import STALLED_MS
@@ -145,7 +146,7 @@ class MoveRequests:
             if newcomer is not None:
                 table.nodes[newcomer.node] = newcomer
                 usage = usage._replace(free_bytes={**usage.free_bytes, newcomer.node: NUMBER_MAX})
-            if (command := decide(table)) is not None:
+            for command in as_commands(decide(table)):
                 table.apply(LogIndex(table.index + 1), command)
             done = _refusing(exchange, partial(planned, table, reports))
             self._env.transport.run_in_thread(lambda: planner.plan(table, usage), done)

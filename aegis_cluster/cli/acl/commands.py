@@ -1,10 +1,10 @@
-"""`aegis acl add | remove | list | test | enable | disable`."""
+"""`aegis acl add | remove | list | test | enable`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -20,7 +20,6 @@ from aegis_cluster.client.admin.acls import (
     record_grants,
     set_mode,
 )
-from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.client.admin.users import credentials_of
 from aegis_cluster.errors import Forbidden
 from aegis_cluster.security.acl.grants import Grant, Removal, by_rule, in_force, removal, to_record
@@ -40,7 +39,6 @@ from aegis_cluster.security.acl.model import (
     principal_of,
     user_of,
 )
-from aegis_cluster.security.acl.open_listeners import open_listeners
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -49,12 +47,11 @@ if TYPE_CHECKING:
     from aegis_cluster.security.acl.table import Acls
 
 MODES = {
-    Mode.OFF: "ACLs are off, so every client has full access; see `aegis acl enable --help`.",
+    Mode.OFF: "ACLs are off, so every client has full access. `aegis cluster up --secure` turns"
+    " them on; in a cluster of release 0.7 with keys, `aegis cluster finalize` does.",
     Mode.AUDIT: "ACLs are only audited; `aegis acl refusals` shows what they would deny.",
     Mode.ENFORCE: "ACLs are enforced.",
 }
-
-LISTENERS_S: Final = 3.0
 
 
 @click.group()
@@ -77,6 +74,19 @@ async def add(engine: StreamingEngine, user: str, grants: list[Grant]) -> Output
       aegis acl add --user shop --producer --topic orders
       aegis acl add --user billing --consumer --topic orders --group billing
     """
+    rules, warnings = await add_grants(engine, user, grants)
+
+    def show() -> None:
+        show_rules(rules)
+        note(*warnings)
+
+    return {"added": list(map(plain_rule, rules)), "warnings": warnings}, show
+
+
+async def add_grants(
+    engine: StreamingEngine, user: str, grants: list[Grant]
+) -> tuple[list[Rule], list[str]]:
+    """Add the ACLs of some grants. Returns them, and what the administrator should know."""
     cluster = engine.cluster
     deadline = engine.deadline(None)
     rules = list(by_rule(grants))
@@ -93,12 +103,20 @@ async def add(engine: StreamingEngine, user: str, grants: list[Grant]) -> Output
     await cluster.catch_up(None, engine.deadline(None))
     warnings += remarks.on_other_rules(acls.rules, user, rules, Effect.DENY)
     warnings += remarks.on_prefixes(acls.rules, grants, cluster.metadata.topics)
+    return rules, warnings + [MODES[acls.mode]] * (acls.mode is not Mode.ENFORCE)
 
-    def show() -> None:
-        show_rules(rules)
-        note(*warnings, *[MODES[acls.mode]] * (acls.mode is Mode.OFF))
 
-    return {"added": list(map(plain_rule, rules)), "warnings": warnings}, show
+async def give_first_rights(engine: StreamingEngine, user: str, grants: list[Grant]) -> list[str]:
+    """Add the presets of a user who has just got a login. Returns remarks about its rights."""
+    if grants:
+        return (await add_grants(engine, user, grants))[1]
+    acls = await read_acls(engine.cluster, engine.deadline(None))
+    if acls.mode is not Mode.ENFORCE:
+        return [MODES[acls.mode]] if engine.cluster.has_keys else []
+    if acls.rules.allows_something(user):
+        return []
+    example = Grant(user, "consumer", "", (("group", "GROUP"), ("topic", "TOPIC")))
+    return [f"{user} has no rights yet. Give some with a preset, such as `{example.command()}`."]
 
 
 async def _read(
@@ -262,9 +280,10 @@ async def test(
 )
 @cluster_command()
 async def enable(engine: StreamingEngine, audit: bool, without_keys: bool) -> Output:
-    """Enforce the ACLs, or first only audit them.
+    """Only audit the ACLs, or enforce them again.
 
-    It is rejected unless a user could still change the ACLs afterwards.
+    A cluster with keys enforces them from its founding. The command is rejected unless a user could
+    still change the ACLs afterwards.
 
     \b
     Examples:
@@ -272,36 +291,8 @@ async def enable(engine: StreamingEngine, audit: bool, without_keys: bool) -> Ou
       aegis acl enable
     """
     mode = Mode.AUDIT if audit else Mode.ENFORCE
-    warnings = await _listener_warnings(
-        engine.cluster
-    )  # first: the rules may hide them from this user
     await set_mode(engine.cluster, mode, engine.deadline(None), without_keys=without_keys)
-    note(*warnings)
     return {"mode": mode}, MODES[mode]
-
-
-async def _listener_warnings(cluster: ClusterClient) -> list[str]:
-    """Return the warnings that the nodes that answer will write in their logs."""
-    snapshot = await take_status_snapshot(cluster, cluster.deadline_in(LISTENERS_S))
-    return [
-        f"{shard.identity['name']}: {listener.what} {listener.do}"
-        for shard, *_ in snapshot.nodes.values()
-        if shard is not None
-        for listener in open_listeners(shard.identity.get("machine") or {})
-    ]
-
-
-@acl.command()
-@cluster_command()
-async def disable(engine: StreamingEngine) -> Output:
-    """Stop enforcing ACLs, without removing them.
-
-    \b
-    Example:
-      aegis acl disable
-    """
-    await set_mode(engine.cluster, Mode.OFF, engine.deadline(None))
-    return {"mode": Mode.OFF}, MODES[Mode.OFF]
 
 
 acl.add_command(audit_log.refusals)

@@ -35,6 +35,7 @@ _NAMED: Final = {
     Kind.QUEUE: "A queue, on any topic.",
     Kind.SUBJECT: "A subject of the schema registry.",
 }
+_FURTHER: Final = ("output", "dead_letter")
 _TOPIC: Final = re.compile(r"[\w.+-]*", re.ASCII)
 _ANY_RESOURCE: Final = "--topic, --group, --transactional-id, --queue, --subject or --cluster"
 
@@ -113,19 +114,10 @@ def rule_options(command: Command) -> Command:
         *, user: str, host: str, allow: list[Operation], deny: list[Operation], **arguments: Any
     ) -> Any:
         resources = arguments.pop("resources")
-        roles = {
-            role: value
-            for role in sets.PRESETS
-            if (value := arguments.pop(role)) not in (None, False)
-        }
-        further = {
-            name: names for name in ("output", "dead_letter") if (names := arguments.pop(name))
-        }
-        if roles or further:
-            if allow or deny:
-                raise click.UsageError("Give either a preset, or --allow and --deny.")
-            named = {str(kind): names for kind, names in resources.items()} | further
-            grants = _presets(user, host, roles, named)
+        if _has_presets(arguments) and (allow or deny):
+            raise click.UsageError("Give either a preset, or --allow and --deny.")
+        if presets := _take_presets(user, host, resources, arguments):
+            grants = presets
         elif arguments.get("everything") and not (allow or deny or resources):
             grants = []
         elif allow or deny:
@@ -164,6 +156,42 @@ def rule_options(command: Command) -> Command:
         metavar="NAME",
         help="The user, or '*' for all users.",
     )(decorated)
+
+
+def preset_options(command: Command) -> Command:
+    """Give a command that creates the user `name` the presets, as the argument `grants`."""
+
+    @functools.wraps(command)
+    def collecting(*, name: str, resources: Resources, **arguments: Any) -> Any:
+        grants = _take_presets(name, ANY, resources, arguments)
+        if resources and not grants:
+            raise click.UsageError("Name a preset for these resources, such as --consumer.")
+        if grants and ANY in name:
+            raise click.UsageError("A preset cannot be given to a name with `*`.")
+        for rule in by_rule(grants):
+            _check(rule)
+        return command(name=name, grants=grants, **arguments)
+
+    decorated = resource_options(collecting)
+    for option in reversed(_PRESET_OPTIONS):
+        decorated = option(decorated)
+    return decorated
+
+
+def _has_presets(arguments: dict[str, Any]) -> bool:
+    return any(arguments[name] not in (None, False, ()) for name in (*sets.PRESETS, *_FURTHER))
+
+
+def _take_presets(
+    user: str, host: str, resources: Resources, arguments: dict[str, Any]
+) -> list[Grant]:
+    """Remove the options of presets from a command's arguments, and return their grants."""
+    roles = {
+        role: value for role in sets.PRESETS if (value := arguments.pop(role)) not in (None, False)
+    }
+    further = {name: names for name in _FURTHER if (names := arguments.pop(name))}
+    named = {str(kind): names for kind, names in resources.items()} | further
+    return _presets(user, host, roles, named) if roles or further else []
 
 
 def needs_of(wanted: Sequence[Operation], resources: Resources) -> list[Permission]:

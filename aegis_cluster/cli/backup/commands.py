@@ -14,18 +14,19 @@ import click
 from aegis_cluster.archives.location import open_archive
 from aegis_cluster.backup.manifest import number_of
 from aegis_cluster.backup.reader import backup_names, choose, clusters_of, read_manifest
-from aegis_cluster.backup.remove import plan_delete, plan_prune, remove, require_content
+from aegis_cluster.backup.remove import Verifier, plan_delete, plan_prune, remove, require_content
 from aegis_cluster.backup.summary import summary_of
 from aegis_cluster.backup.verify import verify_backups
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.backup.progress import progress
 from aegis_cluster.cli.backup.restore import restore
+from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import Output, cluster_command, json_option, prints_result
 from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.terminal import note, say, write_json
 from aegis_cluster.errors import CorruptLog, UnsupportedVersion
 from aegis_cluster.host.mounts import file_system_of
-from aegis_cluster.monitoring.explain.findings import pluralize
+from aegis_cluster.monitoring.explain.findings import join_names, pluralize
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -151,26 +152,33 @@ def verify(location: str, wanted: str | None, as_json: bool) -> None:
     help="How many of the newest backups of each cluster stay.",
 )
 @dry_run_option
+@yes_option
 @prints_result
-def prune(location: str, keep: int, dry_run: bool) -> Output:
+def prune(location: str, keep: int, dry_run: bool, yes: bool) -> Output:
     """Remove old backups from PLACE, and the files that only they use.
+
+    It first reads every byte of the newest backup, and removes nothing if that is damaged.
 
     \b
     Examples:
       aegis backup prune /backups/shop --keep 14 --dry-run
-      aegis backup prune /backups/shop --keep 14
+      aegis backup prune /backups/shop --keep 14 --yes
     """
     archive = open_archive(location)
     require_content(archive)
-    return _remove(archive, partial(plan_prune, keep=keep), dry_run=dry_run)
+    with progress("checking") as show:
+        make_plan = partial(plan_prune, keep=keep, verifier=Verifier(archive, show))
+        make_plan(archive)
+    return _remove(archive, make_plan, dry_run=dry_run, yes=yes)
 
 
 @backup.command()
 @location_argument
 @click.argument("number")
 @dry_run_option
+@yes_option
 @prints_result
-def delete(location: str, number: str, dry_run: bool) -> Output:
+def delete(location: str, number: str, dry_run: bool, yes: bool) -> Output:
     """Remove the backup NUMBER from PLACE. All others stay whole.
 
     \b
@@ -178,12 +186,18 @@ def delete(location: str, number: str, dry_run: bool) -> Output:
       aegis backup delete /backups/shop 7
     """
     archive = open_archive(location)
-    return _remove(archive, partial(plan_delete, names=choose(archive, number)), dry_run=dry_run)
+    return _remove(
+        archive, partial(plan_delete, names=choose(archive, number)), dry_run=dry_run, yes=yes
+    )
 
 
 def _remove(
-    archive: Archive, make_plan: Callable[[Archive], RemovalPlan], *, dry_run: bool
+    archive: Archive, make_plan: Callable[[Archive], RemovalPlan], *, dry_run: bool, yes: bool
 ) -> Output:
+    if not (yes or dry_run) and (plan := make_plan(archive)).removed:
+        numbers = join_names(str(number_of(name)) for name in plan.removed)
+        left = pluralize(len(plan.kept), "backup")
+        confirm(f"Remove backup {numbers} from {archive}, which leaves {left}?")
     with progress("removing") as show:
         plan = make_plan(archive) if dry_run else asyncio.run(remove(archive, make_plan, show))
     for name in plan.unreadable:

@@ -38,6 +38,7 @@ from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.node.directory.identity import RESTORE_NAME
 from aegis_cluster.node.local_cluster.node_files import ClusterOptions
 from aegis_cluster.node_config import own_node_config
+from aegis_cluster.security.acl.model import ANONYMOUS
 from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
     from aegis_cluster.backup.restore.logs import Progress
 
 _NODE_OPTIONS: Final = ("nodes", "shards", "base_port", "secure", "remote_storage")
-_DIRECTORY_OPTIONS: Final = (*_NODE_OPTIONS, "without_keys", "into", "embedded")
+_DIRECTORY_OPTIONS: Final = (*_NODE_OPTIONS, "into", "embedded")
 
 
 @click.command()
@@ -72,10 +73,12 @@ _DIRECTORY_OPTIONS: Final = (*_NODE_OPTIONS, "without_keys", "into", "embedded")
 @click.option(
     "--secure",
     is_flag=True,
-    help="Make new keys, which encrypt all connections.  [default: if enforced ACLs need them]",
+    help="Make new keys, which encrypt all connections.  [default: if the cluster had keys]",
 )
 @click.option(
-    "--without-keys", is_flag=True, help="Accept that the ACLs apply only to Kafka and HTTP."
+    "--without-keys",
+    is_flag=True,
+    help="Give every native client full access, although the cluster had keys.",
 )
 @remote_storage_option
 @click.option("--embedded", is_flag=True, help="Make a directory for `StreamingEngine.open`.")
@@ -129,7 +132,7 @@ def restore(location: str, topic: str | None, **options: Any) -> Output:
     if topic is not None:
         _refuse(
             options,
-            (*_DIRECTORY_OPTIONS, "waiting_node"),
+            (*_DIRECTORY_OPTIONS, "waiting_node", "without_keys"),
             "is for a new cluster, not for --topic",
         )
     else:
@@ -198,7 +201,7 @@ def _new_cluster(
     if options["waiting_node"]:
         config = own_node_config(options["config"])
         directory = config.data
-        work = partial(restore_node, backup, config)
+        work = partial(restore_node, backup, config, without_keys=options["without_keys"])
         next_step = (
             f"{config.name} starts now, and its peers join it. Start the clients once `aegis"
             " cluster status` shows that all topics have their replicas."
@@ -261,17 +264,9 @@ def _about_security(
             yield "The backup's ACLs do not restrict an application that opens this directory."
         return
     if not restored.has_keys and (old.enforces_acls or old.had_keys):
-        had = "enforced ACLs" if old.enforces_acls else "had keys"
-        advice = (
-            "Give the nodes a secret."
-            if is_node
-            else "`aegis cluster up --secure` adds them. For nodes that have a secret, restore with"
-            " --waiting-node instead."
-        )
-        yield (
-            f"Warning: the old cluster {had}. This one has no keys, so every native client on this"
-            f" machine has full access. {advice}"
-        )
+        yield "This cluster has no keys, so every native client on this machine has full access."
+    if old.needs_keys and old.has_anonymous:
+        yield f"Clients need a login: the rights of the user {ANONYMOUS} are not restored."
     if old.credentials:
         yield (
             f"Warning: the credentials of {', '.join(old.credentials)} are restored. They are valid"
@@ -280,22 +275,22 @@ def _about_security(
         )
     if old.enforces_acls:
         yield f"The administrators in its ACLs: {', '.join(old.administrators) or 'none'}."
-    if old.enforces_acls and restored.has_keys and not is_node:
+    if restored.has_keys and not is_node:
         who = f"Commands in its directory act as {old.local_administrator}."
         if old.local_administrator is None:
             who = (
                 "Warning: no key was made for an administrator who may connect from this machine."
                 " To change the ACLs first, restore with --without-keys."
             )
-        yield f"The ACLs are enforced, with new keys. {who}"
+        yield f"The cluster has new keys. {who}"
         yield (
             "Copy the .pub files of your clients to nodes/keys/clients, and give them those in"
             " nodes/keys/peers."
         )
     if old.has_logins and not is_node:
         yield (
-            "Users and tokens are restored, but not the listeners: set up TLS and authentication"
-            " for Kafka and HTTP in ./nodes again."
+            "Users and tokens are restored, but not the listeners: set up Kafka, HTTP and TLS in"
+            " ./nodes again."
         )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
@@ -12,7 +12,6 @@ import msgspec
 from aegis_cluster.cli.connection import Output, cluster_command, empty_list_message
 from aegis_cluster.cli.output.tables import AlertCell, format_count, show
 from aegis_cluster.cli.output.terminal import note, say
-from aegis_cluster.cli.topics.topic_report import is_led_elsewhere
 from aegis_cluster.client.admin.status import client_for, cluster_status
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
@@ -20,8 +19,10 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC
 from aegis_cluster.monitoring import causes, lookup
 from aegis_cluster.monitoring.consumer_collector import INCOMPLETE, ConsumerList, collector_of
-from aegis_cluster.monitoring.explain.findings import join_names, pluralize, seconds
+from aegis_cluster.monitoring.explain.findings import seconds
+from aegis_cluster.monitoring.health import consumers_in, given_up
 from aegis_cluster.monitoring.model import KINDS, ConsumerSummary
+from aegis_cluster.monitoring.replication import is_led_elsewhere
 from aegis_cluster.monitoring.states import expiry_in_words, summary_of
 
 if TYPE_CHECKING:
@@ -113,33 +114,8 @@ async def status_with_consumers(
     return view | {"consumers": consumers, "consumers_unknown": found.unknown}
 
 
-def _consumers_in(view: dict[str, Any]) -> list[ConsumerSummary]:
-    return msgspec.convert(view.get("consumers", []), list[ConsumerSummary])
-
-
-def consumer_problems(view: dict[str, Any]) -> Iterator[str]:
-    """Yield the consumers' problems, for the first line of the status."""
-    if with_problems := [consumer for consumer in _consumers_in(view) if consumer.needs_attention]:
-        yield join_names(map(_problem, with_problems), 4)
-
-
-def _problem(consumer: ConsumerSummary) -> str:
-    what = expiry_in_words(consumer.tasks) or _given_up(consumer) or causes.state_in_words(consumer)
-    return f"{consumer.label} {what}"
-
-
-def _given_up(consumer: ConsumerSummary) -> str:
-    """Describe a consumer's parked and dead tasks, if only they need attention."""
-    is_well = consumer.state in ("running", "starting") or (
-        consumer.cause == "no_process" and not consumer.lag
-    )
-    if not (consumer.tasks and is_well and (consumer.tasks.parked or consumer.tasks.dead)):
-        return ""
-    return f"has given up {pluralize(consumer.tasks.parked + (consumer.tasks.dead or 0), 'task')}"
-
-
 def show_consumers(view: dict[str, Any]) -> None:
-    consumers = _consumers_in(view)
+    consumers = consumers_in(view)
     unknown = view.get("consumers_unknown")
     shown = sorted(consumers, key=lambda consumer: not consumer.needs_attention)[:ROWS_IN_STATUS]
     if shown:
@@ -175,7 +151,7 @@ def _show(
             known = "an unknown number" if dead is None else f"{dead:,}"
             say(f"{queue.name} has {running:,} running, {parked:,} parked and {known} dead.")
     for queue in [consumer for consumer in consumers if consumer.needs_attention][:explained_max]:
-        why = f"It {given_up}." if (given_up := _given_up(queue)) else queue.why
+        why = f"It {what}." if (what := given_up(queue)) else queue.why
         if expiry := expiry_in_words(queue.tasks):
             why += f" It {expiry}."
         error = (

@@ -6,20 +6,24 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import Output, cluster_command, empty_list_message
 from aegis_cluster.cli.consumers.lags import group_lags, note_unknown
+from aegis_cluster.cli.losses import skipped_by_reset
 from aegis_cluster.cli.output.tables import AlertCell, format_count, show
 from aegis_cluster.cli.output.terminal import say
 from aegis_cluster.cli.positions import hint_if_timestamp, positions_output, start_option
 from aegis_cluster.client.read.group_skip import skip_record
 from aegis_cluster.client.read.many_groups import describe_all
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.monitoring.explain.findings import pluralize
 
 if TYPE_CHECKING:
     from aegis_cluster import GroupDescription, Offset, StreamingEngine
@@ -89,9 +93,10 @@ def _record(
 @click.argument("name")
 @click.argument("record", metavar="TOPIC/PARTITION@OFFSET", callback=_record)
 @click.option("--force", is_flag=True, help="Also skip earlier records that are not acknowledged.")
+@yes_option
 @cluster_command()
 async def skip(
-    engine: StreamingEngine, name: str, record: tuple[TopicPartition, int], force: bool
+    engine: StreamingEngine, name: str, record: tuple[TopicPartition, int], force: bool, yes: bool
 ) -> Output:
     """Move the group NAME, which must have no members, past the record at which it has stopped.
 
@@ -102,6 +107,8 @@ async def skip(
       aegis group skip order-processor orders/0@17
     """
     partition, offset = record
+    if force and not yes:
+        confirm(f"Let {name} skip all unread messages of {partition} up to offset {offset}?")
     has_moved = await skip_record(engine.session, name, partition, offset, force=force)
     value = {"group": name, **partition._asdict(), "offset": offset, "moved": has_moved}
     return value, f"{name} {'skips' if has_moved else 'is already past'} {partition}@{offset}"
@@ -111,11 +118,14 @@ async def skip(
 @click.argument("name")
 @start_option
 @click.option("--topic", "topics", multiple=True, help="Only in this topic; may be repeated.")
+@yes_option
 @cluster_command()
 async def reset(
-    engine: StreamingEngine, name: str, start: Offset, topics: tuple[str, ...]
+    engine: StreamingEngine, name: str, start: Offset, topics: tuple[str, ...], yes: bool
 ) -> Output:
     """Move the committed offsets of the group NAME, which must have no members.
+
+    It asks if the group would skip messages.
 
     \b
     Examples:
@@ -123,19 +133,33 @@ async def reset(
       aegis group reset order-processor --to 2026-01-31T12:00:00Z --topic orders
     """
     with hint_if_timestamp(start):
+        if not yes and (skipped := await _skipped(engine, name, start, topics)):
+            confirm(f"{name} would skip {pluralize(skipped, 'unread message')}. Reset it?")
         return positions_output(await engine.group(name).reset(start, list(topics) or None))
+
+
+async def _skipped(engine: StreamingEngine, name: str, to: Offset, topics: Sequence[str]) -> int:
+    described = await engine.group(name).describe()
+    return await skipped_by_reset(engine, topics or described.topics, described.positions, to)
 
 
 @group.command()
 @click.argument("name")
+@yes_option
 @cluster_command()
-async def delete(engine: StreamingEngine, name: str) -> Output:
+async def delete(engine: StreamingEngine, name: str, yes: bool) -> Output:
     """Delete the group NAME and its committed offsets; it must have no members.
 
     \b
     Example:
       aegis group delete order-processor
     """
+    if not yes:
+        described = await engine.group(name).describe()
+        (lag,) = await group_lags(engine, [described])
+        unread = "an unknown lag" if lag.total is None else pluralize(lag.total, "unread message")
+        offsets = pluralize(len(described.positions), "partition")
+        confirm(f"{name} has {unread}. Delete it, and forget how far it has read {offsets}?")
     await engine.group(name).delete()
     return {"deleted": name}, f"deleted {name}"
 

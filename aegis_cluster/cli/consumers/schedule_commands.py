@@ -16,6 +16,7 @@ from aegis_cluster.background.scheduling.store import (
     scheduled_topics,
 )
 from aegis_cluster.cli.app import CommandFailed
+from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import Output, cluster_command
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import note
@@ -51,8 +52,9 @@ async def list_command(engine: StreamingEngine, topic: str | None) -> Output:
 @schedule.command()
 @click.argument("topic")
 @click.argument("name")
+@yes_option
 @cluster_command()
-async def delete(engine: StreamingEngine, topic: str, name: str) -> Output:
+async def delete(engine: StreamingEngine, topic: str, name: str, yes: bool) -> Output:
     """Delete the schedule NAME of TOPIC, with its missed ticks.
 
     Remove it from the application first: a process that still runs it begins again from now.
@@ -64,6 +66,8 @@ async def delete(engine: StreamingEngine, topic: str, name: str) -> Output:
     await ScheduleStore(engine, topic).require(Operation.DELETE)
     if all(found.name != name for found in await _schedules(engine, topic)):
         raise CommandFailed(f"{topic} has no schedule {name!r}. `aegis schedule list` shows all.")
+    if not yes:
+        confirm(f"Delete the schedule {name} of {topic}, with the ticks that it has missed?")
     await ScheduleStore(engine, topic).delete(name)
     await forget_schedule(engine, topic, name)
     return {"deleted": name}, f"deleted {name}"

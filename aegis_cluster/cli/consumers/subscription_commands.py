@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster.basics.options import UNLIMITED
-from aegis_cluster.basics.quantities import duration_text
+from aegis_cluster.basics.quantities import Seconds, duration_ms, duration_text
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import (
@@ -23,6 +24,7 @@ from aegis_cluster.cli.connection import (
 )
 from aegis_cluster.cli.consumers.lags import LAG_S, note_unknown
 from aegis_cluster.cli.consumers.replay_commands import dead, dismiss, replay
+from aegis_cluster.cli.losses import skipped_by_reset
 from aegis_cluster.cli.output.message_lines import as_json as message_as_json
 from aegis_cluster.cli.output.tables import format_count, show
 from aegis_cluster.cli.output.terminal import note, say, write, write_exact_json
@@ -127,9 +129,10 @@ async def describe(engine: StreamingEngine, topic: str, name: str) -> Output:
     default=None,
     help="Retention by age spares unfinished and failed messages.",
 )
+@yes_option
 @cluster_command()
 async def update(
-    engine: StreamingEngine, topic: str, name: str, no_dead_letter: bool, **options: Any
+    engine: StreamingEngine, topic: str, name: str, no_dead_letter: bool, yes: bool, **options: Any
 ) -> Output:
     """Change the named options of the queue NAME of TOPIC, and keep the others.
 
@@ -151,9 +154,18 @@ async def update(
         elif "rate" not in option:
             changes[option] = click.INT(changes[option])
     handle = engine.persistent_subscription(topic, name)
+    if "result_ttl" in changes and not yes:
+        _confirm_result_ttl(await handle.describe(), changes["result_ttl"])
     await handle.update(**changes)
     state = await handle.describe()
     return _as_json(state), partial(_show, state)
+
+
+def _confirm_result_ttl(state: SubscriptionDescription, wanted: Seconds) -> None:
+    with suppress(ValueError):  # the update says what is wrong with it
+        wanted_ms = duration_ms(wanted)
+        if state.has_tasks and wanted_ms < duration_ms(state.config.result_ttl or 0):
+            confirm(f"Delete the results of tasks that are older than {duration_text(wanted_ms)}?")
 
 
 @queue.command()
@@ -270,26 +282,38 @@ queue.add_command(dismiss)
 @click.argument("topic")
 @click.argument("name")
 @start_option
+@yes_option
 @cluster_command()
-async def reset(engine: StreamingEngine, topic: str, name: str, start: Offset) -> Output:
+async def reset(engine: StreamingEngine, topic: str, name: str, start: Offset, yes: bool) -> Output:
     """Restart the queue NAME of TOPIC from another position; it must have no consumers.
 
-    Delivery counts start again at 0, and the list of parked messages is emptied.
+    Delivery counts start again at 0, and the list of parked messages is emptied. It asks if that
+    loses unfinished messages.
 
     \b
     Examples:
       aegis queue reset orders billing --to earliest
       aegis queue reset orders billing --to 2026-01-31T12:00:00Z
     """
+    handle = engine.persistent_subscription(topic, name)
     with hint_if_timestamp(start):
-        return positions_output(await engine.persistent_subscription(topic, name).reset(start))
+        if not yes:
+            state = await handle.describe()
+            skipped = await skipped_by_reset(engine, [topic], state.positions, start)
+            if skipped or state.parked or state.delayed:
+                confirm(
+                    f"The queue {name} would skip up to {pluralize(skipped, 'message')}, and forget"
+                    f" {state.parked:,} parked and {state.delayed:,} retrying ones. Reset it?"
+                )
+        return positions_output(await handle.reset(start))
 
 
 @queue.command()
 @click.argument("topic")
 @click.argument("name")
+@yes_option
 @cluster_command()
-async def delete(engine: StreamingEngine, topic: str, name: str) -> Output:
+async def delete(engine: StreamingEngine, topic: str, name: str, yes: bool) -> Output:
     """Delete the queue NAME of TOPIC, its progress and its list of parked messages.
 
     Running workers stop. A worker that is started later creates the queue again, and by default
@@ -299,7 +323,15 @@ async def delete(engine: StreamingEngine, topic: str, name: str) -> Output:
     Example:
       aegis queue delete orders billing
     """
-    await engine.persistent_subscription(topic, name).delete()
+    handle = engine.persistent_subscription(topic, name)
+    if not yes:
+        state = await handle.describe()
+        unfinished = pluralize(sum(state.lag.values()), "unfinished message")
+        confirm(
+            f"The queue {name} of {topic} has {unfinished} and {state.parked:,} parked ones, which"
+            " retention may then delete. Delete it with its progress?"
+        )
+    await handle.delete()
     return {"deleted": name}, f"deleted {name}"
 
 

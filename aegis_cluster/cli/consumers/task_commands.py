@@ -243,6 +243,8 @@ async def cancel(engine: StreamingEngine, task_id: str, key: str | None, yes: bo
     if key is not None:
         return await _cancel_by_key(engine, task_id, key, yes=yes)
     handle = engine.task(task_id)
+    if not yes:
+        confirm(f"Cancel the task {task_id}? It cannot be retried afterwards.")
     if not await handle.cancel():
         raise CommandFailed(f"{task_id} has {(await handle.status()).state}; it was not cancelled.")
     return {"id": task_id, "cancelled": True}, f"cancelled {task_id}"

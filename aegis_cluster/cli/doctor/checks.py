@@ -10,7 +10,7 @@ from aegis_cluster.config import HostPort
 from aegis_cluster.limits import MIB
 from aegis_cluster.monitoring.explain import deaths
 from aegis_cluster.monitoring.explain.findings import pluralize, seconds
-from aegis_cluster.security.acl.open_listeners import open_listeners
+from aegis_cluster.security.acl.model import ANONYMOUS
 
 if TYPE_CHECKING:
     Diagnostics = Mapping[str, Any]
@@ -120,14 +120,32 @@ def _disk(diagnostics: Diagnostics) -> Iterator[Check]:
 
 
 def _listeners(diagnostics: Diagnostics) -> Iterator[Check]:
-    # The ACL mode. In the mode "audit", denials are logged but not enforced.
-    mode = diagnostics.get("rules", "off")
+    has_keys = any(
+        door["kind"] == "native" and door["has_login"] for door in diagnostics.get("doors", ())
+    )
     for listener in diagnostics.get("doors", ()):
-        beside_rules = [] if mode == "off" else list(open_listeners({"doors": [listener]}))
-        for what, do, is_serious in beside_rules:
-            yield Check("doors", "problem" if is_serious else "warning", "door_open", what, do)
-        if not beside_rules or (mode == "audit" and not listener["is_local"]):
-            yield _listener(listener)
+        is_closed = (
+            has_keys and not diagnostics.get("admits_anonymous") and not listener.get("is_exempt")
+        )
+        if has_keys and not (
+            is_closed or listener["has_login"] or listener["kind"] == "http_metrics"
+        ):
+            yield _exception(listener)
+        else:
+            yield _listener({**listener, "has_login": listener["has_login"] or is_closed})
+
+
+def _exception(listener: Diagnostics) -> Check:
+    """Describe a listener of a node with keys that admits clients without a login."""
+    kind = listener["kind"]
+    what = f"`{kind}` at {HostPort(listener['host'], listener['port'])} asks for no login"
+    if listener.get("is_exempt"):
+        what += ", and its clients may do everything."
+        do = "Remove it from `without_login`, unless that is meant."
+    else:
+        what += f", and its clients have the rights of the user {ANONYMOUS}."
+        do = f"Give them users, and run `aegis acl remove --user {ANONYMOUS} --all`."
+    return Check("doors", "warning", "door_open", what, do)
 
 
 def _listener(listener: Diagnostics) -> Check:
@@ -138,7 +156,7 @@ def _listener(listener: Diagnostics) -> Check:
         what = f"A proxy offers HTTP at {at} as {url}."
         if listener["has_login"] and url.startswith("https:"):
             return Check("doors", "ok", "door_guarded", what)
-        do = "Let the proxy use TLS, and set `http_users = true` unless it asks for a login."
+        do = "Let the proxy use TLS, and give the node keys unless the proxy asks for a login."
         return Check("doors", "warning", "door_open", what, do)
     if listener["is_local"]:
         return Check("doors", "ok", "door_local", f"{name} at {at} is for this machine only.")
@@ -155,11 +173,9 @@ def _listener(listener: Diagnostics) -> Check:
         )
     if kind == "http" and not listener.get("has_data"):
         what = f"Whoever reaches HTTP at {at} can read the metrics, and change and delete schemas."
-        do = (
-            "Set `http_users = true` and `[node.tls]`, or offer only `http_metrics` to the network."
-        )
+        do = "Give the node keys and `[node.tls]`, or offer only `http_metrics` to the network."
         return Check("doors", "warning", "door_open", what, do)
-    do = f"Set `{kind}_users = true` and `[node.tls]`"
+    do = "Give the node keys and `[node.tls]`"
     if kind == "native":
         do = "Give the node keys (`[node.security]`, `aegis keys`)"
     what = (

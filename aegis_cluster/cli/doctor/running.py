@@ -114,7 +114,7 @@ class _Node:
             return
         damages = [damage for each in self.shards for damage in each.damaged]
         diagnostics["is_full"] = any(damage.get("about") == "disk" for damage in damages)
-        diagnostics["rules"] = shard.identity.get("rules", "off")
+        diagnostics["admits_anonymous"] = shard.identity.get("admits_anonymous", True)
         self.checks += check_diagnostics(
             diagnostics, max(len(each.replicas) for each in self.shards)
         )

@@ -23,6 +23,7 @@ from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import (
     Command,
     Output,
+    ask_here,
     bootstrap_option,
     cluster_command,
     cluster_status,
@@ -36,19 +37,21 @@ from aegis_cluster.cli.connection import (
 )
 from aegis_cluster.cli.nodes import from_directory, move_commands
 from aegis_cluster.cli.nodes.chaos_command import chaos
-from aegis_cluster.cli.nodes.replicate_command import replicate
 from aegis_cluster.cli.output.terminal import note, write_json
 from aegis_cluster.cli.recover.commands import recover_cluster
-from aegis_cluster.errors import ConfigError, Unavailable
+from aegis_cluster.errors import ConfigError, Forbidden, Unavailable
 from aegis_cluster.monitoring.explain.findings import join_names, pluralize
 from aegis_cluster.node.directory.run_file import running_process
 from aegis_cluster.node.local_cluster.control import LocalCluster
+from aegis_cluster.node.local_cluster.local_keys import CLIENT
 from aegis_cluster.node.local_cluster.node_files import (
     ClusterOptions,
     LocalNode,
     bootstrap_of,
     load_nodes,
 )
+from aegis_cluster.security.acl.grants import Grant, by_rule
+from aegis_cluster.security.acl.model import Mode
 
 READY_EVERY_S: Final = 0.25
 
@@ -118,19 +121,32 @@ def bring_up(wanted: ClusterOptions, timeout_ms: int) -> list[LocalNode]:
         wanted = wanted._replace(http=True)
     with interruptible():
         is_new = not has_nodes_here()
+        had_keys = not is_new and load_nodes(Path.cwd())[0].config.has_keys
         nodes = local_cluster().up(wanted, seconds=timeout_ms / 1000)
+        if nodes[0].config.security.key is not None and not had_keys:
+            asyncio.run(ask_here(_enforce_acls, timeout_ms / 1000))
         # The data that `--from` has brought may still have to be replicated.
         if from_directory.is_unfinished():
             from_directory.finish(nodes, timeout_ms / 1000)
         elif is_new:
             from_directory.warn_of_data_left_out()
-    configs = [node.config for node in nodes if node.config.has_keys]
-    if any((c.http and not c.http_users) or (c.kafka and not c.kafka_users) for c in configs):
-        note(
-            "The keys do not protect listeners without authentication (`kafka_users`,"
-            " `http_users`)."
-        )
     return nodes
+
+
+async def _enforce_acls(bootstrap: str, timeout: float, **access: Any) -> None:
+    """Return when a cluster that has just got keys is closed. With data of release 0.7, the nodes
+    would wait for `finalize`, as if they had had keys before."""
+    from aegis_cluster.client.admin.acls import change_rules, read_acls, set_mode
+    from aegis_cluster.client.admin.status import client_for
+
+    async with client_for(bootstrap, timeout, **access) as (client, deadline):
+        with suppress(Forbidden):  # the ACLs of a copy are enforced, and name other administrators
+            await client.connect(deadline)
+            if (await read_acls(client, deadline)).mode is Mode.OFF:
+                users = [CLIENT, *(user.name for user in await client.users(None, deadline))]
+                rules = by_rule(Grant(user, "admin") for user in users)
+                await change_rules(client, rules, (), deadline)
+                await set_mode(client, Mode.ENFORCE, deadline)
 
 
 def http_urls(nodes: list[LocalNode]) -> list[str]:
@@ -145,6 +161,8 @@ def http_lines(nodes: list[LocalNode]) -> Iterator[str]:
         yield f"HTTP: {' '.join(urls)}"
     if with_ui := [node for node in nodes if node.config.http and node.config.http_ui]:
         yield f"Dashboard: {with_ui[0].config.http_public_url or http_urls(with_ui)[0]}/ui/"
+        if with_ui[0].config.asks_login("http"):
+            yield "Sign in as a user, whom `aegis user add NAME --admin` creates."
 
 
 def _what_runs() -> str:
@@ -205,7 +223,7 @@ def up(
 
     If there is no ./nodes, it is created first. Nodes that run already keep running. With --secure,
     keys are created in ./nodes/keys, and ./aegis.toml makes commands and applications in this
-    directory use them.
+    directory use them, as the administrator `client`. All others need a login and rights.
 
     --secure, --http, --ui and --remote-storage can be added later, and stay on. Nodes that run are
     then restarted: for keys all together, and otherwise one after the other.
@@ -316,7 +334,7 @@ def restart(node: str, timeout_ms: int) -> Output:
     "--ready",
     is_flag=True,
     help="Exit with 1 unless a node may be stopped: all have started, reach each other, and are in"
-    " sync.",
+    " sync, and every topic has enough replicas.",
 )
 @click.option(
     "--wait",
@@ -372,7 +390,6 @@ async def _status_when_ready(wait_s: float) -> dict[str, Any]:
     return await send_request(status_with_consumers)
 
 
-cluster.add_command(replicate)
 cluster.add_command(move_commands.rebalance)
 cluster.add_command(move_commands.list_moves)
 
@@ -389,7 +406,8 @@ async def finalize_command(without: tuple[str, ...]) -> Output:
     """End an upgrade: nodes can no longer go back to the previous release.
 
     Until then the cluster writes only what both releases can read. This fails while a node runs the
-    older release or does not answer.
+    older release or does not answer. A cluster with keys enforces ACLs from then on; if it did not
+    before, its users get the preset --admin, which `aegis acl list` shows.
 
     \b
     Example, once every node was restarted with the new release:

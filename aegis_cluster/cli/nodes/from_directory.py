@@ -14,6 +14,7 @@ from aegis_cluster import versions
 from aegis_cluster.cli.connection import Command, ask_here
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.limits import DEFAULT_REPLICATION
 from aegis_cluster.node.local_cluster.adoption import UNFINISHED
 from aegis_cluster.node.local_cluster.discovery import embedded_engines
 from aegis_cluster.node.local_cluster.node_files import LocalNode, bootstrap_of
@@ -21,7 +22,6 @@ from aegis_cluster.node.local_cluster.node_files import LocalNode, bootstrap_of
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status import ConnectionOptions
 
-REPLICAS: Final = 3
 NOT_REPLICATED: Final = "Not all data is replicated yet; `aegis cluster up` continues with that."
 
 
@@ -47,7 +47,7 @@ def finish(nodes: list[LocalNode], timeout_s: float) -> None:
     from aegis_cluster.client.admin.replication import replicate_all, spread_leaders
     from aegis_cluster.client.admin.status import client_for
 
-    replicas = REPLICAS if len(nodes) >= REPLICAS else 1  # two would survive no failure either
+    replicas = DEFAULT_REPLICATION if len(nodes) >= DEFAULT_REPLICATION else 1
 
     async def work(bootstrap: str, timeout: float, **access: Unpack[ConnectionOptions]) -> int:
         async with client_for(bootstrap, timeout, **access) as (cluster, _):

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import settings
-from aegis_cluster.cli.nodes.from_directory import REPLICAS
 from aegis_cluster.cli.nodes.move_report import STUCK_S, MoveProgressReport
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.client.admin import moves
@@ -85,21 +84,6 @@ class Cluster:
     async def nodes(self) -> list[NodeInfo]:
         async with self.client() as client:
             return list(client.metadata.nodes.values())
-
-    async def warn_of_few_replicas(self) -> None:
-        """Say if the cluster has grown enough for topics that have too few replicas."""
-        with suppress(Unavailable):
-            async with self.client() as client:
-                await client.catch_up(None, client.deadline(self.seconds))
-                topics = client.metadata.topics.values()
-                few = [
-                    t.name for t in topics if t.role.is_listed and t.replication_factor < REPLICAS
-                ]
-                if few and len(client.metadata.nodes) >= REPLICAS:
-                    note(
-                        f"New nodes do not add replicas to {join_names(sorted(few))}. `aegis"
-                        f" cluster replicate` raises all topics to {REPLICAS}."
-                    )
 
     def admit(self, config: NodeConfig, *, replaces: bool, dry_run: bool) -> NodeAdded:
         """Get the node's id and, unless this is a dry run, prepare its directory."""

@@ -124,7 +124,6 @@ def add(
     if dry_run:
         return _dry_run(cluster, config, added, value)
     joined = f"{config.name} is node {added.node} of the cluster."
-    asyncio.run(cluster.warn_of_few_replicas())
     if not wait:
         return value, f"{joined} {then}"
     note(f"{joined} {then} Ctrl-C ends only the wait.")

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 from typing import Final
 
+from aegis_cluster.basics.quantities import rough_size
 from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.cli.output.terminal import (
     note,
@@ -105,13 +106,7 @@ def format_count(value: int | None) -> str:
 
 
 def size(value: int | None) -> str:
-    """A number of bytes, roughly, in the units of the settings: 1 KB is 1,024 bytes."""
-    if value is None:
-        return "-"
-    power = next((power for power in range(4) if value < 1000 * 1024**power), 4)
-    figure = value / 1024**power
-    unit = ("B", "KB", "MB", "GB", "TB")[power]
-    return f"{figure:.{1 if power and figure < 99.95 else 0}f} {unit}"
+    return "-" if value is None else rough_size(value)
 
 
 def offsets(start: int | None, end: int | None) -> str:

@@ -6,7 +6,6 @@ Both say what may be lost, and change nothing until the operator has agreed.
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -15,10 +14,11 @@ from typing import TYPE_CHECKING, Unpack
 import click
 
 from aegis_cluster.cli.app import CommandFailed
+from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import Command, Output, cluster_command, send_request
 from aegis_cluster.cli.output.terminal import say
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.limits import RECOVERY_SKIP_MAX
+from aegis_cluster.limits import RECOVERY_SKIP, RECOVERY_SKIP_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.cli.recover.steps import Target
@@ -31,15 +31,15 @@ def _options(command: Command) -> Command:
         click.option(
             "--skip-offsets",
             type=click.IntRange(0, RECOVERY_SKIP_MAX),
-            default=0,
+            default=RECOVERY_SKIP,
             metavar="COUNT",
-            help="Where records may be lost, skip this many offsets, for readers that keep"
-            " their positions outside the cluster.",
+            help="Where records may be lost, skip this many offsets, so that none is used twice. A"
+            " lower number than the default has no effect.",
         ),
         click.option(
             "--allow-empty", is_flag=True, help="Let a partition without any replica begin again."
         ),
-        click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
+        yes_option,
         click.option("--dry-run", is_flag=True, help="Only say what would be done."),
     ):
         command = option(command)
@@ -124,7 +124,7 @@ async def _recover(
             context = click.get_current_context(silent=True)
             say(*report.as_lines(plan), err=bool(context and context.params["as_json"]))
             if not yes:
-                _confirm()
+                confirm("Are the missing replicas permanently lost? Go on without them?")
             plan = await steps.carry_out(plan, cluster.deadline(timeout), plan_again=not yes)
             _mark_given_up(plan, cluster.metadata.cluster_id)
             return report.as_json(plan, done=True), list(report.afterwards(plan))
@@ -156,10 +156,3 @@ def _alive(targets: Sequence[Target] | None) -> str:
         f"There is nothing to recover: a majority of {what} is alive. If something has no leader"
         " for long, `aegis explain partition NAME` says why."
     )
-
-
-def _confirm() -> None:
-    if sys.stdin is None or not sys.stdin.isatty():
-        raise CommandFailed("Nothing was changed: there is no terminal to ask on. Add --yes.")
-    if not click.confirm("Are the missing replicas permanently lost? Go on without them", err=True):
-        raise CommandFailed("Nothing was changed.")

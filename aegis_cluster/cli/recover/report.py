@@ -140,7 +140,7 @@ def _about(plan: RecoveryPlan, step: RecoveryStep) -> str:
         )
     if choice.next_offset > step.end_offset:
         text += (
-            f" Its next record gets offset {choice.next_offset}, as readers may have come so far."
+            f" Its next record gets offset {choice.next_offset}, so that no offset is used twice."
         )
     return text
 

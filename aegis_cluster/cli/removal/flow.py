@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import sys
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -16,7 +15,6 @@ from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.output.terminal import say, write_json
 from aegis_cluster.client.reporter import GAP_S, LOOK_S
-from aegis_cluster.host import system
 
 if TYPE_CHECKING:
     from aegis_cluster.removal.plan import Removal
@@ -60,7 +58,7 @@ def removal_command(plan: Callable[..., Awaitable[Removal]]) -> Callable[..., No
 
         removal = asyncio.run(visit(None))
         if removal.artifacts and not (yes or dry_run):
-            _ask(f"Remove {removal.target}?")
+            confirm(f"Remove {removal.target}?")
             removal = asyncio.run(visit(removal))  # the answer may have taken long
         if as_json:
             deleted = [artifact._asdict() for artifact in removal.artifacts]
@@ -88,12 +86,3 @@ def _show(removal: Removal, *, is_preview: bool, has_acls: bool, err: bool) -> N
         say(f"Nothing is left of {removal.target}{limit}.", err=err)
     if removal.notes:
         say(*removal.notes, err=err)
-
-
-def _ask(question: str) -> None:
-    """Raise `CommandFailed` unless the user agrees, on a terminal or by `echo y |`."""
-    with suppress(OSError, ValueError):  # there is no such input
-        is_piped = not sys.stdin.isatty() and system.is_readable(sys.stdin)
-        if is_piped and sys.stdin.readline().strip().lower() in ("y", "yes"):
-            return
-    confirm(question)

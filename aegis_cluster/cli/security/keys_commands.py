@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from aegis_cluster.cli.acl.commands import give_first_rights
+from aegis_cluster.cli.acl.options import preset_options
 from aegis_cluster.cli.connection import (
     Output,
     cluster_command,
@@ -16,7 +18,7 @@ from aegis_cluster.cli.connection import (
     secret_option,
     settings,
 )
-from aegis_cluster.cli.output.terminal import write
+from aegis_cluster.cli.output.terminal import note, write
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.security.keys import load_pair, new_pair, write_new_pair, write_private
@@ -25,6 +27,7 @@ from aegis_cluster.wire.messages.users import IssueKey
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
+    from aegis_cluster.security.acl.grants import Grant
 
 
 def _unused(_context: click.Context, _option: click.Parameter, file: Path | None) -> Path | None:
@@ -83,16 +86,20 @@ def secret_command(rotate: bool, out: Path | None) -> Output:
 @keys.command()
 @click.argument("name")
 @_out_option
+@preset_options
 @cluster_command()
-async def issue(engine: StreamingEngine, name: str, out: Path | None) -> Output:
+async def issue(
+    engine: StreamingEngine, name: str, out: Path | None, grants: list[Grant]
+) -> Output:
     """Create a credential with which an application connects as the user NAME.
 
     The application gets it as AEGIS_CREDENTIAL, or its file as AEGIS_CREDENTIAL_FILE. It is shown
-    only once. `aegis user remove NAME` revokes it.
+    only once. `aegis user remove NAME` revokes it. A new user may do only what its presets allow.
 
     \b
-    Example:
-      aegis keys issue billing --out billing.credential
+    Examples:
+      aegis keys issue shop --producer --topic orders --out shop.credential
+      aegis keys issue billing --consumer --topic orders --group billing
     """
     pair = new_pair(name)
     links = configured_links(settings())
@@ -101,6 +108,7 @@ async def issue(engine: StreamingEngine, name: str, out: Path | None) -> Output:
     deadline = engine.deadline(None)
     done = await engine.cluster.ask_controller(IssueKey(name, pair.public), deadline)
     await engine.cluster.await_propagation(done.index, deadline)
+    note(*await give_first_rights(engine, name, grants))
     created = {
         "name": name,
         "public": pair.public,

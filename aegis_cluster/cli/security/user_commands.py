@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from aegis_cluster.cli.acl.commands import MODES, plain_rule, show_rules
+from aegis_cluster.cli.acl.commands import MODES, give_first_rights, plain_rule, show_rules
+from aegis_cluster.cli.acl.options import preset_options
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Output, cluster_command
 from aegis_cluster.cli.output import tables
@@ -21,7 +22,7 @@ from aegis_cluster.client.admin.acls import read_grants
 from aegis_cluster.client.admin.users import purge_account, read_accounts
 from aegis_cluster.limits import PASSWORD_BYTES_MAX
 from aegis_cluster.logins.passwords import new_user
-from aegis_cluster.security.acl.grants import in_force
+from aegis_cluster.security.acl.grants import Grant, in_force
 from aegis_cluster.security.acl.model import ADMINISTER, ANONYMOUS, ANY
 from aegis_cluster.wire.messages.quotas import DEFAULT
 from aegis_cluster.wire.messages.users import RevokeKeys, name_fault
@@ -78,18 +79,25 @@ def _with_password(command: Callable[..., None]) -> Callable[..., None]:
 @user.command()
 @click.argument("name", callback=_checked)
 @click.option("--replace", is_flag=True, help="If the user exists, change its password.")
+@preset_options
 @_with_password
 @cluster_command()
-async def add(engine: StreamingEngine, name: str, replace: bool, password: bytes) -> Output:
+async def add(
+    engine: StreamingEngine, name: str, replace: bool, password: bytes, grants: list[Grant]
+) -> Output:
     """Add the user NAME. The password is typed, or is the first line of standard input.
+
+    In a cluster with keys, a new user may do only what its presets allow.
 
     \b
     Examples:
-      aegis user add billing
+      aegis user add ann --admin
+      aegis user add billing --consumer --topic orders --group billing
       aegis user add billing --replace < new-password.txt
     """
     account = new_user(name, password)
     await engine.cluster.set_user(account, engine.deadline(None), replace=replace)
+    note(*await give_first_rights(engine, name, grants))
     return {"user": name}, f"{name} can authenticate with this password"
 
 

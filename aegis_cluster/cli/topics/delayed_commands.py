@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from aegis_cluster.cli.app import CommandFailed
+from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import Output, cluster_command, empty_list_message
 from aegis_cluster.cli.output.tables import show
 
@@ -54,14 +55,17 @@ async def list_command(engine: StreamingEngine, topic: str | None, count: int) -
 
 @later.command()
 @click.argument("message_id", metavar="ID")
+@yes_option
 @cluster_command()
-async def cancel(engine: StreamingEngine, message_id: str) -> Output:
+async def cancel(engine: StreamingEngine, message_id: str, yes: bool) -> Output:
     """Cancel the message with this ID. The command fails if it is too late for that.
 
     \b
     Example:
       aegis later cancel reminders:17:1767225600000
     """
+    if not yes:
+        confirm(f"Delete the delayed message {message_id}, which then never arrives?")
     if not await engine.cancel(message_id):
         raise CommandFailed(f"{message_id} does not wait any more; it was not cancelled.")
     return {"id": message_id, "cancelled": True}, f"cancelled {message_id}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
@@ -10,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from aegis_cluster.basics.quantities import is_number, number_from_text
-from aegis_cluster.basics.text.printable import escape_controls
+from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import Output, cluster_command, empty_list_message, status_now
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.topics.topic_report import (
@@ -157,27 +156,37 @@ async def describe(engine: StreamingEngine, name: str) -> Output:
 @click.argument("name")
 @_topic_options(shows_defaults=False)
 @click.option("--dry-run", is_flag=True, help="Only say which readers are affected.")
+@yes_option
 @cluster_command()
-async def alter(engine: StreamingEngine, name: str, dry_run: bool, **settings: Any) -> Output:
+async def alter(
+    engine: StreamingEngine, name: str, dry_run: bool, yes: bool, **settings: Any
+) -> Output:
     """Change settings of the topic NAME immediately; the others stay as they are.
 
     More partitions move most keys. Native readers still get each key in order: they finish the
-    present messages first. The command first says what that means for each reader.
+    present messages first. The command first says what that means for each reader. It asks before
+    the topic keeps fewer messages or replicas.
 
     \b
     Examples:
-      aegis topic alter flights --retention 1d --max-message-size 2MB
+      aegis topic alter flights --retention 30d --max-message-size 2MB
       aegis topic alter flights --partitions 12
       aegis topic alter flights --replication-factor 3
     """
     from aegis_cluster import TopicConfig
+    from aegis_cluster.cli import losses
 
     config = TopicConfig(**settings)
     if config == TopicConfig():
         raise click.UsageError("Name a setting to change, for example --retention 1d.")
     effects = await _effects(engine, name, config.partitions)
-    for effect in effects:
-        note(effect)
+    note(*effects)
+    if (dry_run or not yes) and (lost := await losses.of_altering(engine, name, config)):
+        sentences = " ".join([await losses.contents_of(engine, name), *lost])
+        if dry_run:
+            note(sentences)
+        else:
+            confirm(f"{sentences} Alter it?")
     if not dry_run:
         await engine.alter_topic(name, config)
     result, text = _done(name, "unchanged" if dry_run else "altered")
@@ -196,32 +205,24 @@ async def _effects(engine: StreamingEngine, name: str, partitions: int | None) -
     return await effects_of_growth(engine, name, partitions)
 
 
-def _confirm(context: click.Context, _option: click.Parameter, yes: bool) -> None:
-    if not yes and sys.stdin.isatty() and not context.resilient_parsing:
-        name = escape_controls(context.params["name"])
-        click.confirm(f"Delete {name} and all of its messages?", abort=True)
-
-
 @topic.command()
 @click.argument("name")
-@click.option(
-    "--yes",
-    is_flag=True,
-    callback=_confirm,
-    expose_value=False,
-    help="Do not ask for confirmation.",
-)
+@yes_option
 @cluster_command()
-async def delete(engine: StreamingEngine, name: str) -> Output:
-    """Delete the topic NAME and all of its messages. On a terminal, it asks first.
+async def delete(engine: StreamingEngine, name: str, yes: bool) -> Output:
+    """Delete the topic NAME and all of its messages.
 
     \b
     Example:
       aegis topic delete flights --yes
     """
+    from aegis_cluster.cli import losses
     from aegis_cluster.client.publish import delayed
 
     waiting = await delayed.count_of(engine.cluster, name, engine.deadline(None))
+    if not yes:
+        later = f", and {waiting:,} delayed ones" if waiting else ""
+        confirm(f"{await losses.contents_of(engine, name)} Delete it with all messages{later}?")
     await engine.delete_topic(name)
     result, text = _done(name, "deleted")
     return result, f"{text}, with {waiting:,} delayed messages" if waiting else text

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import AegisError
 from aegis_cluster.security.acl.authorizer import Authorizer
-from aegis_cluster.security.acl.model import Caller, Effect, Mode, check_rule, plain_host
+from aegis_cluster.security.acl.model import ANONYMOUS, Caller, Effect, Mode, check_rule, plain_host
 from aegis_cluster.security.acl.table import Acls
 from aegis_cluster.wire.messages.acls import (
     AskAcls,
@@ -137,7 +137,12 @@ class AclCache:
         for changed in self.on_change:
             changed()
 
+    @property
+    def names_anonymous(self) -> bool:
+        """Whether an administrator, or an upgrade, has given rights to clients without a login."""
+        return self.acls.rules.allows_something(ANONYMOUS)
+
     def caller_on_links(self, caller: Caller) -> Caller:
         """The caller for `ClusterClient.link`. Hosts that no rule names share their links."""
         host = plain_host(caller.host)
-        return Caller(caller.user, host if self.acls.rules.names_host(host) else "")
+        return caller._replace(host=host if self.acls.rules.names_host(host) else "")

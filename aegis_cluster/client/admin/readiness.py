@@ -7,11 +7,12 @@ does not count, since the one that it replaces still votes.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.ids import METADATA_TOPIC
+from aegis_cluster.limits import DEFAULT_REPLICATION
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status_snapshot import PartitionStatus, StatusSnapshot
@@ -131,3 +132,33 @@ def not_ready(snapshot: StatusSnapshot) -> list[str]:
     if snapshot.unknown:
         found.append(ReadinessProblem(snapshot.unknown))
     return describe_problems(found)
+
+
+def lasting_risks(snapshot: StatusSnapshot) -> list[str]:
+    """Return the topics' lack of replicas, which may last until an operator acts."""
+    risks = []
+    if count := snapshot.identity.get("reduced_topics"):
+        risks.append(
+            f"a recovery or restore has left {count:,} of the topics with fewer replicas (run"
+            " `aegis node add`, or accept it with `aegis topic alter NAME --replication-factor N`)"
+        )
+    staying = [node for node in snapshot.nodes if node.boot_id]
+    if len(staying) < DEFAULT_REPLICATION:
+        return risks
+    names = [
+        name
+        for name, rows in snapshot.topics.items()
+        if snapshot.infos[name].role.is_listed and _lacks_replicas(rows)
+    ]
+    if _lacks_replicas(snapshot.hidden):
+        names.append("a topic that this user may not see")
+    if names:
+        risks.append(
+            f"{_some(names)} cannot survive the loss of a node (`aegis topic alter NAME"
+            f" --replication-factor {DEFAULT_REPLICATION}` adds replicas)"
+        )
+    return risks
+
+
+def _lacks_replicas(rows: Iterable[PartitionStatus]) -> bool:
+    return any(len(row.replicas) < DEFAULT_REPLICATION for row in rows)

@@ -24,12 +24,13 @@ from msgspec.structs import asdict
 
 from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
-from aegis_cluster.client.admin.readiness import not_ready
+from aegis_cluster.client.admin.readiness import lasting_risks, not_ready
 from aegis_cluster.client.admin.status_snapshot import StatusSnapshot, keeping_up
 from aegis_cluster.client.connection.cluster import ClusterClient, addresses_of
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.errors import AegisError, UnsupportedVersion
 from aegis_cluster.ids import METADATA_LOG
+from aegis_cluster.security.acl.open_listeners import kinds_without_login
 from aegis_cluster.wire.messages.bootstrap import EMPTY_DISK
 from aegis_cluster.wire.messages.records import AskMetadata, AskStatus, AskView, StepDown
 
@@ -150,7 +151,14 @@ async def finalize(
     async with client_for(bootstrap, timeout, stale_ok=True, **access) as (cluster, deadline):
         await cluster.connect(deadline)
         await _require_one_release(cluster, deadline)
-        return versions.name_of(await cluster.finalize("", deadline, without))
+        snapshot = await take_status_snapshot(cluster, cluster.deadline_in(SHARD_TIMEOUT_S))
+        listeners = {
+            kind
+            for shard, *_ in snapshot.nodes.values()
+            if shard is not None
+            for kind in kinds_without_login(shard.identity.get("machine") or {})
+        }
+        return versions.name_of(await cluster.finalize("", deadline, without, sorted(listeners)))
 
 
 async def finalized_release(
@@ -284,6 +292,7 @@ def status_json(cluster: ClusterClient, snapshot: StatusSnapshot) -> dict[str, A
     wanted = (
         list(map(snapshot.name_of, snapshot.identity.get("keepers") or ())) or metadata["replicas"]
     )
+    risks = lasting_risks(snapshot)
     return {
         "cluster_id": cluster.metadata.cluster_id,
         "controller": metadata["leader"] or snapshot.names.get(cluster.metadata.controller),
@@ -299,7 +308,8 @@ def status_json(cluster: ClusterClient, snapshot: StatusSnapshot) -> dict[str, A
         # Topics that have lost replicas in a recovery from a lost majority.
         "reduced_topics": snapshot.identity.get("reduced_topics", 0),
         "unstarted": snapshot.unstarted,
-        "not_ready": not_ready(snapshot),
+        "risks": risks,
+        "not_ready": not_ready(snapshot) + risks,
     }
 
 

@@ -711,7 +711,13 @@ class ClusterClient:
             return self.metadata.index
         return done.index
 
-    async def finalize(self, wanted: str, deadline: float, without: Sequence[str] = ()) -> int:
+    async def finalize(
+        self,
+        wanted: str,
+        deadline: float,
+        without: Sequence[str] = (),
+        open_listeners: Sequence[str] = (),
+    ) -> int:
         """Finalize the cluster at the newest release. Returns the release at which it is then.
 
         wanted: the feature that needs this; such a call goes no further than to its release, and
@@ -720,9 +726,10 @@ class ClusterClient:
         Raises `UnsupportedVersion`; `NotReady` with the reason, if it is not possible in time;
         `RequestTimeout`, `OutcomeUnknown`.
         """
+        request = Finalize(wanted) if wanted else Finalize("", [*without], [*open_listeners])
         pauses = RetryDelays(RETRY_BACKOFF, deadline)
         while True:
-            reply = await self.ask_controller(Finalize(wanted, list(without) or UNSET), deadline)
+            reply = await self.ask_controller(request, deadline)
             if not reply.why:
                 break
             if self.now() >= deadline - LAST_TRY_S:

@@ -85,6 +85,7 @@ class GatewayAcls:
         self.copy = AclCache(gateway.cluster)
         self.waiting: dict[asyncio.Event, None] = {}
         self._cluster = gateway.cluster
+        self._is_exempt = gateway.settings.is_exempt
         self._accesses: WeakKeyDictionary[Peer, dict[type[Any], Access]] = WeakKeyDictionary()
         self.copy.on_change.append(self._wake)
         self._auditor = Auditor(gateway.cluster, gateway.tasks)
@@ -109,9 +110,14 @@ class GatewayAcls:
         accesses = self._accesses.setdefault(peer, {})
         if request not in accesses:
             assert peer.user is not None
-            caller = model.Caller(peer.user or ANONYMOUS, model.plain_host(peer.host))
+            is_trusted = self._is_exempt and not peer.user
+            caller = model.Caller(peer.user or ANONYMOUS, model.plain_host(peer.host), is_trusted)
             accesses[request] = Access(self, caller, request)
         return accesses[request]
+
+    def forget(self, peer: Peer) -> None:
+        """Drop the accesses of a client that is about to become another user."""
+        self._accesses.pop(peer, None)
 
     def record_failed_login(self, peer: Peer, user: str) -> None:
         if self.copy.acls.mode is not Mode.OFF:

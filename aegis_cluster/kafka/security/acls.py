@@ -187,8 +187,6 @@ async def create_acls(
     except (AegisError, Refusal) as error:
         failure = messages.AclCreationResult(*refusal_of(error))
         return messages.CreateAclsResponse(0, [r if r.error_code else failure for r in results])
-    if rules and not access.acls_apply:
-        _log.warning("A client has added ACLs. They have no effect before `aegis acl enable`.")
     return messages.CreateAclsResponse(results=results)
 
 

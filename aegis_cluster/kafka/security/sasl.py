@@ -120,6 +120,9 @@ async def handshake(
     gateway: Gateway, caller: Caller, request: SaslHandshakeRequest
 ) -> SaslHandshakeResponse:
     peer = caller.connection
+    if peer.user == "" and gateway.settings.has_keys:  # it gives up being anonymous
+        gateway.state(GatewayAcls).forget(peer)
+        peer.user = None
     if peer.user is not None:  # it has logged in, or nobody has to
         return SaslHandshakeResponse(ErrorCode.ILLEGAL_SASL_STATE)
     begun = gateway.state(Logins).begun

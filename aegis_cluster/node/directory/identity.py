@@ -60,7 +60,10 @@ FILE_SYSTEM_ENTRIES: Final = frozenset(
 """The entries that file systems put at the root of a volume that is otherwise empty."""
 SHARED_NAME: Final = "shared"
 """The folder through which processes share the directory; see `shared_directory`."""
+SECURED_NAME: Final = "secured"
+"""Marks the data of a cluster with keys; see `secured`."""
 NO_DATA: Final = {
+    SECURED_NAME,
     SHARED_NAME,
     *FILE_SYSTEM_ENTRIES,
     ADDRESSES_NAME,

@@ -6,7 +6,7 @@ import contextlib
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import NotReady
-from aegis_cluster.host import system
+from aegis_cluster.host import owners, system
 from aegis_cluster.node.directory.identity import (
     LOCK_NAME,
 )
@@ -43,7 +43,9 @@ class _DirectoryLock:
 
 
 def lock_directory(disk: Disk, directory: str) -> Lock:
-    """Lock the data directory. Raises `NotReady`, which names the process that has it."""
+    """Lock the data directory, and close it to other users. Raises `NotReady`, which names the
+    process that has it."""
+    owners.make_private(directory)
     try:
         for _ in tries_for(_LOCK_WAIT_S):  # a command that looks has it for a moment
             with contextlib.suppress(NotReady):

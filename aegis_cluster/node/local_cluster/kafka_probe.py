@@ -57,7 +57,7 @@ def serves(config: NodeConfig, brokers: int, timeout_s: float) -> bool:
     """
     assert config.kafka is not None
     address = config.kafka
-    if config.kafka_users or config.tls.certificate is not None:
+    if config.has_keys or config.kafka_users or config.tls.certificate is not None:
         return is_served(address, timeout_s)
     try:
         return brokers_at(address, timeout_s) >= brokers

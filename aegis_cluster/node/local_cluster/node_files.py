@@ -30,6 +30,7 @@ from aegis_cluster.node.directory.identity import (
     with_stored_node_id,
 )
 from aegis_cluster.node.directory.removal import is_removed
+from aegis_cluster.node.directory.secured import is_secured
 from aegis_cluster.node.local_cluster.local_keys import (
     KEYS_DIRECTORY,
     NODE_KEY,
@@ -58,7 +59,6 @@ data = {data}     # relative to this file
 shards = {node.shards}                  # processes of this node; one per core is a good number
 peers = [{peers}]
 durability = "fsync"        # or "memory": acknowledged by a majority's memory, like most peers
-insecure = false            # true: bind beyond loopback without keys
 """
 
 _ADDED: Final = """\
@@ -281,7 +281,7 @@ def write_nodes(directory: Path, wanted: ClusterOptions) -> None:
     nodes = new_nodes(directory, wanted)
     peers = ", ".join(f'"{peer}"' for peer in nodes[0].peers)
     folder = directory / NODES_DIRECTORY
-    if (folder / KEYS_DIRECTORY).is_dir():
+    if (folder / KEYS_DIRECTORY).is_dir() or any(is_secured(node.data) for node in nodes):
         wanted = wanted._replace(secure=True)
     changes = []
     for node in nodes:
@@ -343,6 +343,7 @@ def _change(
             settings[f"node.{key}"] = getattr(wanted, key)
     with_gateway = bool(gateways or config.gateway_addresses)
     settings |= key_settings(config, secure=wanted.secure, with_gateway=with_gateway)
+    settings |= _login_settings(config, settings)
     try:
         return FileEdit(node, gateways, settings, with_settings(text, settings))
     except ValueError as error:
@@ -352,6 +353,21 @@ def _change(
             " the node is down.",
             file=str(node.file),
         ) from error
+
+
+def _login_settings(node: NodeConfig, settings: Mapping[str, object]) -> dict[str, bool]:
+    """Require logins for what these settings add to a node with keys. Otherwise it would be open to
+    the anonymous user, to whom an upgrade may have given rights for another listener."""
+    gets_keys = NODE_KEY in settings
+    is_added = {
+        "kafka": "node.kafka" in settings or (gets_keys and node.kafka),
+        "http": "node.http" in settings or "node.http_ui" in settings or (gets_keys and node.http),
+    }
+    return {
+        f"node.{gateway}_users": True
+        for gateway in is_added
+        if is_added[gateway] and (gets_keys or node.has_keys) and not node.asks_login(gateway)
+    }
 
 
 def prepare(changes: Sequence[FileEdit]) -> None:
@@ -474,7 +490,7 @@ def added_node(nodes: Sequence[LocalNode], number: int, options: Mapping[str, ob
     for key in ("kafka", "http", "http_metrics"):
         if (address := getattr(like, key)) is not None:
             table[key] = str(address._replace(port=address.port + shift))
-    if like.has_keys:
+    if like.security.key is not None:
         table["security"]["key"] = f"{KEYS_DIRECTORY}/{name}.key"
     settings: dict[str, object] = {}
     for key, value in table.items():

@@ -22,6 +22,7 @@ from aegis_cluster.security.acl.model import (
     Permission,
     plain_host,
     principal_of,
+    user_of,
 )
 
 if TYPE_CHECKING:
@@ -110,6 +111,21 @@ class RuleSet:
     def names_host(self, host: str) -> bool:
         """Whether a rule is for this host alone. All other hosts get the same decisions."""
         return host in self._hosts
+
+    def allows_something(self, user: str) -> bool:
+        """Whether a rule that names this user allows anything."""
+        return any(
+            rule.effect is Effect.ALLOW
+            for kind in Kind
+            if (named := self._index.get((principal_of(user), kind))) is not None
+            for rules in named.rules.values()
+            for rule in rules
+        )
+
+    def users(self, kind: Kind) -> set[str]:
+        """Return the users that rules of this kind name, and "*" for rules about all."""
+        named = (user_of(principal) for principal, of_kind in self._index if of_kind is kind)
+        return set(filter(None, named))
 
     def hosts_allowed(self, user: str, kind: Kind) -> set[str]:
         """Return the single hosts from which rules allow the user something of this kind."""

@@ -135,7 +135,7 @@ class ChaosRun:
         if fragile and len(self._nodes) >= FAULT_TOLERANT_REPLICAS:
             self._warn(
                 f"With fewer than three replicas, {join_names(fragile)} will be unavailable during"
-                " some faults. `aegis cluster replicate` adds replicas."
+                " some faults. `aegis topic alter NAME --replication-factor 3` adds replicas."
             )
 
     async def _cause_faults(self, faults: Iterator[PlannedFault], stop: asyncio.Event) -> None:

@@ -191,11 +191,13 @@ class Finalize(Request[Finalized]):
 
     wanted: the feature that needs it; empty if an operator asks.
     without: names of nodes that need not answer.
+    open_listeners: the kinds of listeners at which a node asks for no login.
     """
 
     api = Api.FINALIZE
     wanted: Annotated[str, Meta(max_length=1_000)]
     without: list[Text] | UnsetType = UNSET
+    open_listeners: list[Text] | UnsetType = UNSET
 
 
 class FreshProducer(Message):

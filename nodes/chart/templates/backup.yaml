@@ -34,7 +34,7 @@ spec:
                     aegis backup verify "$0" || exit 3
                   fi
                   {{- end }}
-                  aegis backup prune "$0" --keep {{ int .keep }}
+                  aegis backup prune "$0" --keep {{ int .keep }} --yes
                 - {{ .place | default (printf "/backups/%s" (include "aegis.name" $)) | quote }}
               {{- with .envSecret }}
               envFrom: [{secretRef: {name: {{ quote . }}}}]

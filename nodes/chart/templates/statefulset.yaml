@@ -12,7 +12,7 @@
 {{- fail (printf "settings.%s cannot be changed: the chart sets it." $key) }}
 {{- end }}
 {{- end }}
-{{- $settings := dict "bind" "0.0.0.0" "shards" "auto" "log_to_stderr" true "log_format" "json" "http_metrics" "0.0.0.0:9100" "rack" "$(POD_ZONE)" "leader_return" "60s" }}
+{{- $settings := dict "bind" "0.0.0.0" "shards" "auto" "log_to_stderr" true "log_format" "json" "http_metrics" "0.0.0.0:9100" "rack" "$(POD_ZONE)" "leader_return" "60s" "without_login" "http_metrics" }}
 {{- if include "aegis.hasTls" . }}
 {{- $_ = merge $settings (dict "tls__certificate" "/etc/aegis/tls/tls.crt" "tls__key" "/etc/aegis/tls/tls.key") }}
 {{- end }}

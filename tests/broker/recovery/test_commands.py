@@ -141,13 +141,13 @@ def test_event_stores_and_kafkas_readers_pass_over_skipped_offsets(recover):
         await store.append("anna", Event("Came", {}))
         await asyncio.sleep(0.5)
         await lose(holders[1:])
-        await recover(world, skip=1_000)
+        await recover(world)
         await store.append("anna", Event("Went", {}), expected_version=0)
         assert [event.event_type for event in await store.load("anna")] == ["Came", "Went"]
         await engine.publish("t", 3)
         options = {"bootstrap_servers": world.kafka, "auto_offset_reset": "earliest"}
         async with AIOKafkaConsumer("t", **options) as consumer:
-            assert [(await consumer.getone()).offset for _ in range(4)] == [0, 1, 2, 1_003]
+            assert [(await consumer.getone()).offset for _ in range(4)] == [0, 1, 2, 10**9 + 3]
 
     played(test, 3)
 

@@ -281,10 +281,9 @@ def test_a_rule_for_a_host_counts_only_for_it(guarded, ids):
         assert fetched(ann.ask(fetch("own", 0)))[0].error_code == code
 
 
-@pytest.mark.parametrize("mode", [Mode.AUDIT, Mode.OFF])
-def test_other_modes_refuse_and_hide_nothing(guarded, ids, mode):
+def test_auditing_refuses_and_hides_nothing(guarded, ids):
     ann = guarded.user("ann")
-    guarded.set_mode(mode)
+    guarded.set_mode(Mode.AUDIT)
     assert produced(ann.ask(produce("secret", batch(b"x")))).error_code == 0
     assert topics_of(ann) == {*ids}
     guarded.set_mode(Mode.ENFORCE)

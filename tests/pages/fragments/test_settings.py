@@ -28,8 +28,10 @@ def test_settings_of_clients():
 def test_settings_of_listeners():
     secure = fragment("operations/security", "[node.tls]").removeprefix("[node]\n")
     config = node_config_of(NODE + secure, Path("node.toml"))
-    assert config.kafka_users
-    assert config.http_users
+    assert config.asks_login("kafka")
+    assert config.asks_login("http")
+    exception = fragment("operations/security", "without_login").removeprefix("[node]\n")
+    assert node_config_of(NODE + exception, Path("node.toml")).without_login == ("kafka",)
     listeners = fragment("reference/kafka-clients", "kafka_listeners")
     without_kafka = secure.partition("\n")[2]
     config = node_config_of(NODE + listeners + without_kafka, Path("node.toml"))

@@ -70,8 +70,9 @@ class Keyed(Users):
         self.run(user, lambda e: set_mode(e.cluster, mode, e.deadline(None)))
 
     def enforce(self, rules=()):
-        self.change([*everything("admin"), *rules])
+        self.change(everything("admin"))
         self.set_mode(Mode.ENFORCE)
+        self.change(rules)
 
     def topics(self, *names, **config):
         async def create(engine):

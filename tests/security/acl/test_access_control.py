@@ -68,8 +68,10 @@ def test_rules_only_count_once_they_are_enforced_and_audit_tells_which_would(clu
     cluster.run("ann", publish("mine"))
     with pytest.raises(Forbidden):
         cluster.run("ann", publish("theirs"))
-    cluster.set_mode(Mode.OFF)
-    assert (acts[-1].outcome, acts[-1].detail) == (AccessResult.DONE, "mode=off")
+    with pytest.raises(Refused, match="--audit"):
+        cluster.set_mode(Mode.OFF)
+    cluster.set_mode(Mode.AUDIT)
+    assert (acts[-1].outcome, acts[-1].detail) == (AccessResult.DONE, "mode=audit")
     cluster.run("ann", publish("theirs"))
 
 

@@ -126,6 +126,7 @@ def applied(table, command):
 def enforcing(rules):
     table = applied(MetadataTable(), Finalize(versions.NEWEST))
     applied(table, RegisterNode(NODE))
+    applied(table, acls.set_mode(table, Mode.AUDIT, LOGINS))
     applied(table, acls.change_rules(table, rules, [], LOGINS))
     return applied(table, acls.set_mode(table, Mode.ENFORCE, LOGINS))
 

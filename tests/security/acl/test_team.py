@@ -172,7 +172,7 @@ def test_a_backup_is_refused_at_once_and_needs_only_its_preset(team):
     assert (team.payloads("t"), team.json("user show ann")["presets"]) == ([7], ["--backup"])
 
 
-@pytest.mark.parametrize("mode", ["enable", "disable"])
+@pytest.mark.parametrize("mode", ["enable", "enable --audit"])
 def test_a_removed_user_has_no_access_also_after_a_restore(team, mode):
     async def read(engine):
         async with engine.subscribe("t") as messages:
