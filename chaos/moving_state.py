@@ -54,15 +54,15 @@ def processor(engine: StreamingEngine, **options: Any) -> StreamProcessor:
     app = StreamProcessor(engine, "tally", **options)
     readings = app.source(READINGS, timestamp="at")
     alarms = app.source(ALARMS, timestamp="at")
-    windows = readings.window(timedelta(seconds=SIZE_S)).aggregate(_numbers)
+    windows = readings.window(timedelta(seconds=SIZE_S), grace=0).aggregate(_numbers)
     sizes = windows.map(len).key_by(lambda _: "all")
     results = {
         "total": readings.aggregate(Sum("n")),
         "window": windows,
-        "size": sizes.window(timedelta(seconds=2 * SIZE_S)).aggregate(Sum()),
-        "session": readings.window(Session(timedelta(seconds=GAP_S))).aggregate(_numbers),
+        "size": sizes.window(timedelta(seconds=2 * SIZE_S), grace=0).aggregate(Sum()),
+        "session": readings.window(Session(timedelta(seconds=GAP_S)), grace=0).aggregate(_numbers),
         "quiet": readings.process(_note, on_timer=_remind),
-        "pair": readings.join(alarms, _pair, within=timedelta(seconds=WITHIN_S)),
+        "pair": readings.join(alarms, _pair, within=timedelta(seconds=WITHIN_S), grace=0),
     }
     for name, stream in results.items():
         stream.map(partial(_named, name)).sink(RESULTS)

@@ -48,6 +48,8 @@ def needs_mysql(version: str = "9") -> pytest.MarkDecorator:
 
 needs_mariadb = needs("databases", "MariaDB", mariadb_server.is_there)
 needs_django6 = needs("databases", "Django 6 on Python 3.12", DJANGO6_PYTHON.exists)
+OTHER_PYTHON = DJANGO6_PYTHON.parents[2] / "python-3.12" / "bin" / "python"
+needs_other_python = needs("databases", "Python 3.12", OTHER_PYTHON.exists)
 needs_pgbouncer = needs(
     "databases", "PostgreSQL and PgBouncer", lambda: PGBOUNCER and postgres_server.is_there()
 )

@@ -157,7 +157,7 @@ class Stage:
             case "Stream" | "WindowedStream":
                 processor = stream.StreamProcessor(None, "x")
                 source, more = processor.source("t"), {"other": processor.source("u")}
-                return (source if name == "Stream" else source.window("1h")), more
+                return (source if name == "Stream" else source.window("1h", grace=0)), more
         raise AssertionError(f"Say here how to make a {name}.")
 
 

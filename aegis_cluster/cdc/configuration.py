@@ -163,8 +163,10 @@ _TABLE_KEYS: Final[_Keys] = {
     ),
     "include_old_values": _SWITCH,
     "old_values": _SWITCH,
-    "on_edit": (_one_of("warn", "rebuild", "refuse"), '"warn", "rebuild" or "refuse"'),
-    "accept_loss": _SWITCH,
+    "on_edit": (_one_of("rebuild", "refuse"), '"rebuild" or "refuse", or leave it out'),
+    "accept_loss": (lambda value: type(value) in (bool, str), "true, or what a refusal has named"),
+    "keep": (_is(str), "the edit that a refusal has named, in quotes"),
+    "revision": (_is_count, "a number, 1 or more"),
 }
 _DEBEZIUM_KEYS: Final[_Keys] = {
     "prefix": (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import InitVar, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
@@ -39,12 +40,13 @@ class CDCConfig:
     group_id: another name for `name`.
     ack_mode: with AUTO a change is acknowledged when the next one is requested, with MANUAL when
         `ack()` is called; None: AUTO, unless the settings have `auto_commit = false`.
-    on_edit: what a start does after an edit that only you can judge: `"warn"`, `"refuse"`, or
-        `"rebuild"`. For a connector's table, that is an edited function, and the rows are read
-        again. For a named subscription, it is any edit of these filters, and all changes are
-        delivered again from `start`.
-    accept_loss: an edit of a connector's table may empty its mirrors even if no snapshot can bring
-        all their rows back, as when `operations` has left out deletes.
+    on_edit: after an edit, a connector reads its table again, and a named subscription is refused,
+        since it would get changes twice. With `"rebuild"`, that gets all changes again from
+        `start`. With `"refuse"`, a connector does not read a table again for an edited function.
+    accept_loss: one edit of a connector's table may empty its mirrors even if no snapshot can bring
+        all their rows back, as when `operations` has left out deletes. A refusal names later edits.
+    revision: a higher one has the table read again, or the subscription get all changes again.
+    keep: the edit after which earlier rows or changes are still right, as a refusal has named it.
 
     Raises `ConfigError`.
     """
@@ -59,8 +61,10 @@ class CDCConfig:
     start: Offset = Offset.EARLIEST
     ack_mode: AckMode | AckWord | None = None
     group_id: InitVar[str | None] = None
-    on_edit: OnEdit = "warn"
-    accept_loss: bool = False
+    on_edit: OnEdit = None
+    accept_loss: bool | str = False
+    revision: int = 0
+    keep: str | None = None
 
     def __post_init__(self, group_id: str | None) -> None:
         if group_id is not None:
@@ -97,9 +101,13 @@ class CDCConfig:
             raise self._refused("columns", "a list of names, one at least")
         if self.where is not None and not _is_plain(self.where):
             raise self._refused("where", "a function, not an async one")
-        checked_on_edit(self.on_edit)
-        if not isinstance(self.accept_loss, bool):
-            raise self._refused("accept_loss", "True or False")
+        object.__setattr__(self, "on_edit", checked_on_edit(self.on_edit))
+        if not isinstance(self.accept_loss, bool) and not _is_edit(self.accept_loss):
+            raise self._refused("accept_loss", "True, False, or the edit that a refusal has named")
+        if self.keep is not None and not _is_edit(self.keep):
+            raise self._refused("keep", "the edit that a refusal has named")
+        if type(self.revision) is not int or self.revision < 0:
+            raise self._refused("revision", "a whole number, 0 or more")
         object.__setattr__(self, "masks", dict(self.masks))
         object.__setattr__(self, "columns", copy_value(self.columns))
 
@@ -180,3 +188,7 @@ def _are_names(value: object) -> bool:
     if not isinstance(value, Collection) or isinstance(value, str):
         return False
     return len(value) > 0 and all(isinstance(name, str) for name in value)
+
+
+def _is_edit(value: object) -> bool:
+    return isinstance(value, str) and re.fullmatch("[0-9a-f]{8}", value) is not None

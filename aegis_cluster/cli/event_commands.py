@@ -248,9 +248,14 @@ async def list_streams(
 @click.option("--dead-letter", metavar="TOPIC", help="The topic for those; by default NAME.dead.")
 @click.option(
     "--on-edit",
-    type=click.Choice(["warn", "rebuild", "refuse"]),
-    default="warn",
-    help="What to do if a projection has changed, and its revision has not.",
+    type=click.Choice(["rebuild", "refuse"]),
+    help="An edited projection is rebuilt. With refuse, that takes a higher revision.",
+)
+@click.option(
+    "--keep",
+    multiple=True,
+    metavar="EDIT",
+    help="Keep the rows after the edit that a refusal names.",
 )
 @topic_option
 @json_option

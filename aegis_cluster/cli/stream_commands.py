@@ -10,11 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from aegis_cluster.cli.confirmation import confirm, yes_option
-from aegis_cluster.cli.connection import Output, cluster_command, json_option
+from aegis_cluster.cli.connection import Output, cluster_command
 from aegis_cluster.cli.loading import processor_maker
-from aegis_cluster.cli.output.tables import show
-from aegis_cluster.cli.output.terminal import say, write, write_json
-from aegis_cluster.cli.plan.command import REJECTED
+from aegis_cluster.cli.output.terminal import say, write
 from aegis_cluster.cli.positions import START_HELP, hint_if_timestamp, parse_start
 from aegis_cluster.cli.removal.commands import remove_processor
 from aegis_cluster.cli.runner.command import LaunchSpec, LongRunningCommand, long_running
@@ -96,42 +94,6 @@ def describe(make: Any, mermaid: bool) -> None:
 
 
 @stream.command()
-@click.argument("make", metavar="MODULE:PROCESSOR", callback=_load, is_eager=True)
-@json_option
-@cluster_command(with_json=False)
-async def plan(engine: StreamingEngine, make: Any, as_json: bool) -> None:
-    """Show which state a start of this processor would keep, fill and drop, and check its sinks.
-
-    Nothing is changed, and the previous version may be running. The exit code is 0 if the processor
-    would start, and 3 if it would be rejected.
-
-    \b
-    Example:
-      aegis stream plan metrics:processor
-    """
-    from aegis_cluster.stream import StreamProcessor
-
-    planned = await StreamProcessor.plan(make(engine), engine)  # also for a blocking one
-    if as_json:
-        write_json(asdict(planned))
-    else:
-        show(("step", "state", "detail"), [(s.name, s.action, s.detail) for s in planned.steps])
-        verdict = "be rejected" if planned.refusals else "start"
-        say(f"{planned.application_id} would {verdict}.", *planned.refusals)
-        for change in planned.changes:
-            say(f"Changed: {change}")
-        if planned.reread:
-            say(f"It would read up to {planned.reread:,} records again.")
-        for loss in planned.losses:
-            if not any(loss in text for text in (*planned.refusals, *planned.warnings)):
-                say(f"Loss: {loss}")
-        for warning in planned.warnings:
-            say(f"Warning: {warning}")
-    if planned.refusals:
-        raise click.exceptions.Exit(REJECTED)
-
-
-@stream.command()
 @click.argument("app")
 @click.argument("failure_id", metavar="ID")
 @cluster_command()
@@ -169,12 +131,15 @@ async def replay(engine: StreamingEngine, make: Any, force: bool) -> Output:
       aegis stream replay metrics:processor
     """
     from aegis_cluster.stream import StreamProcessor
+    from aegis_cluster.stream.admin.failures import keeping_corrected
     from aegis_cluster.stream.deployments.application import Application
 
     processor = make(engine)
     app = processor.application_id
     await Application(engine, app).require_no_workers()
-    async with await StreamProcessor.start(processor, engine) as running:  # also a blocking one
+    if (await StreamProcessor.plan(processor, engine)).refusals:  # also for a blocking one
+        processor.settings = await keeping_corrected(engine, processor.topology, processor.settings)
+    async with await StreamProcessor.start(processor, engine) as running:
         done = await running.replay(force=force)
         totals = await running.finish(close_windows=False)
     lines = [

@@ -3,6 +3,11 @@
 Every part that keeps state also stores its *definition*: the settings, and the fingerprints of the
 functions, on which that state depends. A start compares the stored definition with its own, and
 `aegis plan` shows the result of the same comparison.
+
+All parts treat an edit alike. They compute their state again if the input is complete and nobody
+gets anything twice. Otherwise they refuse, and name the remedies: a higher `revision`, or an
+exemption for this one edit. A version that an edit has replaced needs a higher `revision` to
+return.
 """
 
 from __future__ import annotations
@@ -11,14 +16,19 @@ import json
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
+from hashlib import blake2b
 from typing import Any, Final, Literal, TypeAlias
 
 from aegis_cluster.basics.options import invalid_option
+from aegis_cluster.client.outdated import refuse_line
 
 Outcome: TypeAlias = Literal["kept", "migrated", "recomputed", "rejected"]
-OnEdit: TypeAlias = Literal["warn", "rebuild", "refuse"]
+OnEdit: TypeAlias = Literal["rebuild", "refuse"] | None
 Definition: TypeAlias = dict[str, Any]
 """A value of JSON, without passwords."""
+
+REPLACED_KEPT: Final = 32
+"""How many replaced versions a part remembers."""
 
 _ABSENT: Final = object()
 
@@ -60,9 +70,11 @@ class Planner(ABC):
 
     kind, name: together they identify the part's state from one version to the next.
     creates: the topics that its start creates, and that other parts may read.
+    coming: the topics that the deployment creates before it starts this part.
     """
 
     creates: tuple[str, ...] = ()
+    coming: frozenset[str] = frozenset()
 
     def __init__(self, kind: str, name: str) -> None:
         self.kind = kind
@@ -84,11 +96,26 @@ class Planner(ABC):
         """Plan a start on what is stored now. The earlier version may be running."""
 
 
-def checked_on_edit(value: str) -> OnEdit:
+def checked_on_edit(value: str | None) -> OnEdit:
     match value:
-        case "warn" | "rebuild" | "refuse":
+        case None | "rebuild" | "refuse":
             return value
-    raise invalid_option("on_edit", value, "'warn', 'rebuild' or 'refuse'")
+        case "warn":
+            why = "an edit is now computed again where that is safe, and refused elsewhere"
+            refuse_line(f'Leave on_edit="warn" out: {why}.', "on_edit")
+            return None
+    raise invalid_option("on_edit", value, "'rebuild', 'refuse' or None")
+
+
+def short_id(*parts: object) -> str:
+    """Return the name of a version, or of an edit from one version to another, for a program to
+    quote. The parts are values of JSON."""
+    return blake2b(json.dumps(parts, sort_keys=True).encode(), digest_size=4).hexdigest()
+
+
+def with_replaced(replaced: tuple[str, ...], old: str, new: str) -> tuple[str, ...]:
+    """Return the versions that have been replaced, after one more edit."""
+    return tuple(each for each in (*replaced, old) if each != new)[-REPLACED_KEPT:]
 
 
 def changed_settings(old: Mapping[str, object], new: Mapping[str, object]) -> tuple[str, ...]:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from types import MemberDescriptorType
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.user_functions import call_sync, discard_result
@@ -29,11 +29,11 @@ class AggregateRoot:
 
     version: int = -1
     snapshot_revision: ClassVar[int] = 1
-    """Increase it when `snapshot` or `apply` change, so that older snapshots are ignored. Changed
-    attributes or upcasters are detected without it."""
-    snapshot_on_edit: ClassVar[Literal["warn", "rebuild", "refuse"]] = "warn"
-    """The way in which a load treats a snapshot from before a method of the class was edited, under
-    the same revision: use it with a warning, ignore it, or raise `Misuse`."""
+    """A higher one has older snapshots ignored. So does an edit of the attributes, of the
+    upcasters, or of the code that `apply`, `snapshot` and `restore` run."""
+    keep_snapshots: ClassVar[Collection[str]] = ()
+    """The edits after which older snapshots are still right, as an error has named them. They
+    matter where a snapshot is all that is left of a stream's first events."""
     subject: str | None = None
     """The person whose key encrypts the snapshots."""
     _recorded: list[Event]

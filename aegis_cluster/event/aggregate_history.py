@@ -43,18 +43,14 @@ class AggregateSnapshot(NamedTuple):
 
     subjects: those whose data it may contain; None if its release has not recorded them.
     is_current: whether a load may use it although the events are still there.
-    is_edited: whether the aggregate's methods have changed since.
+    edit: names the edit of the aggregate or the upcasters since; empty if its state is right.
     """
 
     version: int
     state: Any
     subjects: frozenset[str] | None
     is_current: bool
-    is_edited: bool
-
-    @property
-    def is_outdated(self) -> bool:
-        return self.is_edited or not self.is_current
+    edit: str
 
 
 class AggregateHistory(NamedTuple):
@@ -113,9 +109,9 @@ def definition_of(inputs: SnapshotInputs, base: AggregateSnapshot | None = None)
 
     base: the earlier snapshot from which its state was computed.
     """
-    code = _MIXED if base and base.is_edited else code_of(inputs.kind)
-    fields = {"made_from": _MIXED} if base and not base.is_current else inputs.fields()
-    return {"code": code, **fields}
+    if base and base.edit:
+        return {"code": _MIXED, "made_from": _MIXED}
+    return {"code": code_of(inputs.kind), **inputs.fields()}
 
 
 class FrozenAggregate(NamedTuple):
@@ -154,30 +150,13 @@ class FrozenAggregate(NamedTuple):
         return Event(self.event_type, data, subject=self.subject)
 
 
-def edit_refusal(kind: type[AggregateRoot], *, is_edited: bool) -> str:
-    """Return why a snapshot may not be loaded; empty if it may."""
-    if not is_edited or kind.snapshot_on_edit != "refuse":
-        return ""
+def edit_refusal(kind: type[AggregateRoot], stream: str, edit: str) -> str:
+    """Return why a snapshot from before an edit may not stand in for hidden events."""
     return (
-        f"{kind.__name__} has snapshots from before its methods were edited. If the edit changes"
-        ' its state, increase snapshot_revision. Otherwise set snapshot_on_edit = "warn".'
-    )
-
-
-def edit_warning(kind: type[AggregateRoot]) -> str:
-    return (
-        f"{kind.__name__} is loaded from snapshots from before its methods were edited, until the"
-        " next snapshot of each stream, which is computed from all its events. If the edit changes"
-        ' the state, increase snapshot_revision. With snapshot_on_edit = "rebuild", every edit'
-        " ignores older snapshots."
-    )
-
-
-def hidden_events_warning(kind: type[AggregateRoot], stream: str) -> str:
-    return (
-        f"A snapshot of {stream!r} was taken with other attributes, methods or upcasters of"
-        f" {kind.__name__}. It is used all the same because the first events of the stream are"
-        " hidden. If its state is right, store it again with `store.snapshot(…, accept_edit=True)`."
+        f"{kind.__name__} cannot be loaded from {stream!r}: its first events are hidden or removed,"
+        " and their snapshot was taken with other attributes, methods or upcasters. If its state"
+        f" is still right, give the class keep_snapshots={[*kind.keep_snapshots, edit]}."
+        f" `store.configure({stream!r})` shows hidden events again while they are stored."
     )
 
 

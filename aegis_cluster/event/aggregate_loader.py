@@ -89,7 +89,7 @@ class AggregateLoader:
         base = history.snapshot
         if base is None or not base.is_current:
             return history
-        if base.is_edited or (base.subjects is None and self._store.subject_keys is not None):
+        if base.subjects is None and self._store.subject_keys is not None:
             whole = await self._after(None, stream, deadline)
             if not whole.missing:
                 return whole
@@ -201,15 +201,14 @@ class AggregateLoader:
             and inputs.has_upcasters
             and self._store.subject_keys is not None
         )
-        is_current = (
-            not may_defeat_erasure
-            and not (is_edited and inputs.kind.snapshot_on_edit == "rebuild")
-            and await self._validator.has_same_inputs(data, inputs, deadline)
-        )
+        is_same = not is_edited and await self._validator.has_same_inputs(data, inputs, deadline)
+        edit = "" if is_same else inputs.edit_since(data)
+        if edit in inputs.kind.keep_snapshots:
+            edit = ""
         return AggregateSnapshot(
             data["version"],
             unpacked(b64decode(data["state"])) if is_packed else data["state"],
             frozenset(data["subjects"]) if "subjects" in data else None,
-            is_current,
-            is_edited,
+            not (may_defeat_erasure or edit),
+            edit,
         )

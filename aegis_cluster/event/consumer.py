@@ -115,13 +115,13 @@ class EventConsumer:
         name: str,
         chosen: Filter,
         config: PersistentConfig | None,
-        on_edit: str = "warn",
+        keep: str | None = None,
     ) -> None:
         self.subscription: PersistentSubscription = store.engine.persistent_subscription(
             store.topic, name, config
         )
         self.subscription.default_config = PersistentConfig(ordered=True)
-        self.subscription.selection = Selection(str(chosen), on_edit)
+        self.subscription.selection = Selection(str(chosen), keep)
         self.delivery = self.subscription.delivery
         """The messages of the last read. It is for this package."""
         self._store = store

@@ -17,7 +17,10 @@ from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
 from aegis_cluster.basics.fingerprints import legacy
-from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint, is_comparable
+from aegis_cluster.basics.fingerprints.members import generated_fields, is_generated
+from aegis_cluster.basics.fingerprints.upgrades import fingerprint_07, renewed
+from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint, methods_of
+from aegis_cluster.client.plans import short_id
 from aegis_cluster.errors import AegisError
 from aegis_cluster.event.aggregate import AggregateRoot
 from aegis_cluster.event.model import Event
@@ -30,6 +33,7 @@ ADOPTIONS_STREAM: Final = "$fingerprints"
 name."""
 _ADOPTION_TYPE: Final = "Adopted"
 _CODES: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
+_CODES_07: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
 
 log = logging.getLogger(__name__)
 
@@ -69,22 +73,45 @@ class SnapshotInputs:
     def matches(self, snapshot: Mapping[str, Any]) -> bool:
         """Whether these are the inputs of a snapshot, as far as its `fields` show."""
         if "fingerprint" in snapshot:
-            return bool(snapshot["fingerprint"] == self.fingerprint)
+            return self.has_fingerprint(snapshot["fingerprint"])
         return snapshot.get("made_from") == self.legacy_digest
+
+    def has_fingerprint(self, stored: str) -> bool:
+        return stored == self.fingerprint or (
+            renewed(stored, self._inputs, FingerprintScope.LIBRARIES) == self.fingerprint
+        )
+
+    def edit_since(self, snapshot: Mapping[str, Any]) -> str:
+        """Return the name of the edit between a snapshot's code and the present one."""
+        before = snapshot.get("code"), snapshot.get("fingerprint") or snapshot.get("made_from")
+        return short_id(*before, code_of(self.kind), self.fingerprint)
 
 
 def code_of(kind: type[AggregateRoot]) -> str:
-    """Return the fingerprint of an aggregate's methods. `apply` may call any of them by name."""
+    """Return the fingerprint of the code that computes an aggregate's state."""
     if kind not in _CODES:
+        empty = kind.__new__(kind)  # `__init__` may give it values that differ each time
+        names = "__init__", "__post_init__", "apply", "from_events", "replay", "snapshot", "restore"
+        methods = [each for each in methods_of(empty, *names) if not is_generated(each)]
+        own = [
+            each for each in methods if getattr(each, "__module__", "") != AggregateRoot.__module__
+        ]
+        _CODES[kind] = fingerprint([*own, *generated_fields(kind)], FingerprintScope.APPLICATION)
+    return _CODES[kind]
+
+
+def _code_of_07(kind: type[AggregateRoot]) -> str:
+    if kind not in _CODES_07:
         classes = [base for base in kind.__mro__ if base not in (AggregateRoot, object)]
         members = (member for base in classes for _, member in sorted(vars(base).items()))
-        _CODES[kind] = fingerprint([*filter(isfunction, members)], FingerprintScope.APPLICATION)
-    return _CODES[kind]
+        functions = [*filter(isfunction, members)]
+        _CODES_07[kind] = fingerprint_07(functions, FingerprintScope.APPLICATION)
+    return _CODES_07[kind]
 
 
 def has_other_methods(snapshot: Mapping[str, Any], kind: type[AggregateRoot]) -> bool:
     code = snapshot.get("code", "")
-    return is_comparable(code) and code != code_of(kind)
+    return code not in ("", code_of(kind)) and code != _code_of_07(kind)
 
 
 class SnapshotValidator:
@@ -113,7 +140,7 @@ class SnapshotValidator:
             return True
         if inputs.legacy_digest not in self._adopted:
             self._adopted[inputs.legacy_digest] = await self._adopt(inputs, deadline)
-        return self._adopted[inputs.legacy_digest] == inputs.fingerprint
+        return inputs.has_fingerprint(self._adopted[inputs.legacy_digest])
 
     async def _adopt(self, inputs: SnapshotInputs, deadline: float) -> str:
         """Return the first fingerprint that was recorded for a legacy digest, or record one."""

@@ -30,6 +30,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, cast
 
+from msgspec.structs import replace
+
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.basics.options import invalid_option
@@ -37,7 +39,8 @@ from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.connection.retries import RESTART_BACKOFF, retry_transient
 from aegis_cluster.client.health import Health
-from aegis_cluster.client.plans import Planner, checked_on_edit
+from aegis_cluster.client.outdated import removed_option
+from aegis_cluster.client.plans import OnEdit, Planner, checked_on_edit, with_replaced
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.service import BackgroundPart, Service
@@ -64,7 +67,7 @@ from aegis_cluster.event.projections.base import (
     StateProjection,
 )
 from aegis_cluster.event.projections.continuity import ProjectionContinuity
-from aegis_cluster.event.projections.edits import EditRules, renaming_refusal
+from aegis_cluster.event.projections.edits import EditRules, obstacle_to_rebuild, renaming_refusal
 from aegis_cluster.event.projections.planner import ProjectionPlanner
 from aegis_cluster.event.projections.staged_rebuild import StagedRebuild
 from aegis_cluster.event.projections.target_calls import TargetCalls
@@ -125,15 +128,14 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
     on_error: what to do with an event at which `apply` fails. `"stop"` raises its error; `"skip"`
         undoes its writes and logs it; `"dead_letter"` also sends it to the topic `dead_letter`, by
         default `<name>.dead`.
-    strict_upcasters: raise `Misuse`, instead of a warning, if the upcasters of events in the tables
-        have changed without a new `revision`.
-    on_edit: what to do if the projection's functions or those upcasters have changed without one:
-        `"warn"` that earlier events keep their results, `"rebuild"` the tables, or `"refuse"` with
-        `Misuse`.
+    on_edit: an edit of the projection or of the upcasters rebuilds the tables, if the store has all
+        events. With `"refuse"`, that takes a higher `revision`.
+    keep: the edit after which the rows are still right, as a refusal has named it.
 
     Raises `ConfigError`, and `Misuse` for a projection without a name or with async methods.
     """
 
+    @removed_option("strict_upcasters", "an edited upcaster now always counts")
     def __init__(
         self,
         store: EventStore,
@@ -142,8 +144,8 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         *,
         on_error: Literal["stop", "skip", "dead_letter"] = "stop",
         dead_letter: str | None = None,
-        strict_upcasters: bool = False,
-        on_edit: Literal["warn", "rebuild", "refuse"] = "warn",
+        on_edit: OnEdit = None,
+        keep: str | Collection[str] = (),
     ) -> None:
         if not hasattr(store, "info"):
             arguments.instance(store, EventStore, "store", "give an aegis_cluster.event.EventStore")
@@ -155,7 +157,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
             raise invalid_option(
                 "dead_letter", dead_letter, "None, except with on_error='dead_letter'"
             )
-        checked_on_edit(on_edit)
+        on_edit = checked_on_edit(on_edit)
         self._target = _target_of(target)
         if not projection.name:
             raise Misuse(f"{type(projection).__name__} needs a `name`, by which it is found again.")
@@ -164,7 +166,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         self._projection = projection
         self._builtin = self._target if isinstance(self._target, BuiltinTarget) else None
         self._on_error = on_error
-        self._is_compared = self._builtin is None
+        self._is_compared = False
         """Whether the start has looked for edits. Only it may rebuild, or two running versions
         would take turns."""
         self._dead_topic = dead_letter or re.sub(r"[^A-Za-z0-9._-]", "-", projection.name) + ".dead"
@@ -189,7 +191,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
             self._target,
             self._warning,
             on_error=on_error,
-            rules=EditRules(projection.name, on_edit, strict_upcasters),
+            rules=EditRules(projection, on_edit, [keep] if isinstance(keep, str) else [*keep]),
         )
         self._continuity = ProjectionContinuity(store, projection)
         self._staging = StagedRebuild.of(self._target, self._writer, self._calls, self._warning)
@@ -422,16 +424,25 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         """Act on the edits that were made without a new revision."""
         writer = self._writer
         stored = await self._calls.retrying(writer.stored_decoding) or writer.decoding
-        verdict = writer.rules.judge(stored, writer.decoding, frozenset(), may_rebuild=True)
-        if verdict.refusal:
-            raise Misuse(verdict.refusal)
-        for warning in verdict.warnings:
-            self._warning.warn(warning, warning)
-        if verdict.rebuilds:
-            if (objection := await self._objection()) is not None:
-                raise objection
-            log.warning("Projection %r was edited, and is rebuilt.", self._projection.name)
-            await self._calls.retrying(partial(writer.begin, force=True))
+        current = writer.decoding
+        if writer.rules.changes(stored, current, frozenset()):
+            position = str(writer.checkpoint)
+            obstacle = await obstacle_to_rebuild(
+                self._projection, self._target, self._continuity, position
+            )
+            verdict = writer.rules.judge(stored, current, frozenset(), position, obstacle)
+            if verdict.action == "refuse":
+                raise Misuse(verdict.refusal)
+            replaced = with_replaced(stored.replaced, stored.version, current.version)
+            if verdict.action == "rebuild":
+                log.info("Projection %r was edited, and is rebuilt.", self._projection.name)
+                await self._calls.retrying(partial(writer.begin, force=True, replaced=replaced))
+            else:
+                needed = stored.needed & current.needed
+                accepted = replace(current, needed=needed, met=stored.met, replaced=replaced)
+                await self._calls.retrying(writer.change_note, lambda *_: accepted)
+        elif await self._calls.retrying(writer.has_outdated_note):
+            await self._calls.retrying(writer.change_note, lambda noted, _: noted)
         self._is_compared = True
 
     async def _subscribe(
@@ -501,6 +512,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
             except Exception:
                 if await self._is_named_to_skip():
                     continue
+                await self._note_failure()
                 raise
             if is_next:
                 for failed in self._writer.failed.values():
@@ -511,6 +523,18 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
             if is_next and self._writer.failed:
                 await retry_transient(self._send_dead_letters)
             return is_next
+
+    async def _note_failure(self) -> None:
+        """Record that `apply` has stopped the projection, so that its correction may go on."""
+        has_failed, self._writer.has_failed = self._writer.has_failed, False
+        if has_failed:
+            with suppress(Exception):  # the failure itself is reported
+                await self._calls.once(
+                    partial(
+                        self._writer.change_note,
+                        lambda noted, at: replace(noted, failed_at=str(Checkpoint.of(at))),
+                    )
+                )
 
     async def _is_named_to_skip(self) -> bool:
         """Whether `aegis event skip` has named the event at which it has just failed."""
@@ -560,7 +584,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         name = self._projection.name
         if (stored := await self._calls.retrying(self._target.progress, name)) is None:
             rows = await self._calls.retrying(self._builtin.all_rows) if self._builtin else {}
-            refusal = renaming_refusal(self._projection, self._writer.decoding, rows)
+            refusal = renaming_refusal(self._writer, rows)
             return Misuse(refusal) if refusal else None
         return await self._continuity.objection(stored)
 

@@ -16,8 +16,6 @@ from aegis_cluster.event.aggregate_history import (
     SNAPSHOT_TYPE,
     definition_of,
     edit_refusal,
-    edit_warning,
-    hidden_events_warning,
     incomplete_history,
 )
 from aegis_cluster.event.aggregate_loader import SETTINGS_SEARCHED, AggregateLoader
@@ -77,13 +75,11 @@ class SnapshotPlanner(Planner):
 
     def compare(self, saved: Definition) -> PartPlan:
         kind = self._kind
-        is_edited = has_other_methods(saved, kind)
-        is_void = (
-            (saved["kind"], saved["revision"]) != (kind.__name__, kind.snapshot_revision)
-            or (is_edited and kind.snapshot_on_edit == "rebuild")
-            or not self._loader.inputs_of(kind).matches(saved)
+        inputs = self._loader.inputs_of(kind)
+        is_edited = has_other_methods(saved, kind) or not inputs.matches(saved)
+        is_void = (saved["kind"], saved["revision"]) != (kind.__name__, kind.snapshot_revision) or (
+            is_edited and inputs.edit_since(saved) not in kind.keep_snapshots
         )
-        refusal = edit_refusal(kind, is_edited=is_edited and not is_void)
         return PartPlan(
             self.kind,
             self.name,
@@ -91,8 +87,6 @@ class SnapshotPlanner(Planner):
             changes=self._changes(saved),
             actions=("Loads apply all events again, until the next snapshot.",) * is_void,
             reread=None if is_void else 0,
-            refusals=(refusal,) if refusal else (),
-            warnings=(edit_warning(kind),) if is_edited and not (is_void or refusal) else (),
         )
 
     async def plan(self, engine: Any) -> PartPlan:
@@ -113,7 +107,6 @@ class SnapshotPlanner(Planner):
             actions=(action,) if recomputed else (),
             reread=sum(plan.reread or 0 for plan in recomputed),
             refusals=_first([line for plan in plans for line in plan.refusals]),
-            warnings=_first([line for plan in plans for line in plan.warnings]),
         )
 
     async def _pages(self) -> AsyncIterator[list[str]]:
@@ -139,12 +132,11 @@ class SnapshotPlanner(Planner):
         except SubjectKeyMissing as error:
             return PartPlan(self.kind, stream, refusals=(str(error),))
         used = history.snapshot
-        refusal = warning = ""
+        refusal = ""
         if history.missing:
             refusal = str(incomplete_history(kind, stream, history.missing))
-        elif used is not None and used.is_outdated:
-            refusal = edit_refusal(kind, is_edited=used.is_edited)
-            warning = edit_warning(kind) if used.is_current else hidden_events_warning(kind, stream)
+        elif used is not None and used.edit:
+            refusal = edit_refusal(kind, stream, used.edit)
         return PartPlan(
             self.kind,
             stream,
@@ -152,7 +144,6 @@ class SnapshotPlanner(Planner):
             changes=self._changes(newest),
             reread=len(history.events),
             refusals=(refusal,) if refusal else (),
-            warnings=(warning,) if warning and not refusal else (),
         )
 
     async def _newest_definition(self, stream: str, deadline: float) -> Definition | None:

@@ -19,6 +19,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.outputs import record_output_topic
+from aegis_cluster.client.plans import checked_on_edit
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.errors import (
     AegisError,
@@ -31,13 +32,10 @@ from aegis_cluster.event.aggregate_history import (
     CONDITION_TYPE,
     DECISION_TYPE,
     AggregateHistory,
-    AggregateSnapshot,
     FrozenAggregate,
     aggregate_from,
     definition_of,
     edit_refusal,
-    edit_warning,
-    hidden_events_warning,
     incomplete_history,
     warn_of_missing_subject,
 )
@@ -132,7 +130,7 @@ class EventStore(EventLog):
         """The aggregates of whose snapshots it has warned."""
         self.loader = AggregateLoader(self, partial(self._append_note, ADOPTIONS_STREAM))
         """Finds the snapshots and events of aggregates. It is for this package."""
-        self._edited: set[type] = set()
+
         self._has_noted_upcasters = not self.upcasters
         self._key_checks = asyncio.Lock()
 
@@ -406,7 +404,8 @@ class EventStore(EventLog):
         *,
         event_types: Collection[str] | None = None,
         config: PersistentConfig | None = None,
-        on_edit: Literal["warn", "refuse"] = "warn",
+        on_edit: Literal["refuse"] | None = None,
+        keep: str | None = None,
     ) -> EventConsumer:
         """Subscribe to streams, as in `subscribe`, with any number of consumers that share the
         events. The server stores the progress of the subscription `name`. Each event is
@@ -417,14 +416,15 @@ class EventStore(EventLog):
 
         config: the options of the subscription; by default the events of one stream are delivered
             one after the other.
-        on_edit: what to do if the subscription has had other streams or types before.
+        on_edit, keep: a subscription that has had other streams or types is always refused, unless
+            `keep` names that edit, as the error does.
 
         Raises `Misuse` and `ConfigError`; entering it raises the errors of
         `engine.persistent_subscription`.
         """
-        if on_edit not in ("warn", "refuse"):
-            raise invalid_option("on_edit", on_edit, "'warn' or 'refuse'")
-        return EventConsumer(self, name, Filter.of(streams, event_types), config, on_edit)
+        if checked_on_edit(on_edit) == "rebuild":
+            raise invalid_option("on_edit", on_edit, "'refuse' or None")
+        return EventConsumer(self, name, Filter.of(streams, event_types), config, keep)
 
     # ---- aggregates
 
@@ -453,8 +453,8 @@ class EventStore(EventLog):
         history = await self._history(kind, stream, self._engine.deadline(timeout))
         if history.missing and not allow_missing:
             raise incomplete_history(kind, stream, history.missing)
-        if history.snapshot is not None and history.snapshot.is_outdated:
-            self._judge_edit(kind, stream, history.snapshot)
+        if history.snapshot is not None and history.snapshot.edit:
+            raise Misuse(edit_refusal(kind, stream, history.snapshot.edit))
         return aggregate_from(kind, history)
 
     async def _history(
@@ -462,17 +462,6 @@ class EventStore(EventLog):
     ) -> AggregateHistory:
         expects_snapshot = self._snapshot_every is not None
         return await self.loader.history(kind, stream, deadline, expects_snapshot=expects_snapshot)
-
-    def _judge_edit(
-        self, kind: type[AggregateRoot], stream: str, snapshot: AggregateSnapshot
-    ) -> None:
-        if refusal := edit_refusal(kind, is_edited=snapshot.is_edited):
-            raise Misuse(refusal)
-        if not snapshot.is_current:
-            log.warning("%s", hidden_events_warning(kind, stream))
-        elif kind not in self._edited:
-            self._edited.add(kind)
-            log.warning("%s", edit_warning(kind))
 
     @copies_args(publish=frozen_outgoing)
     async def save(
@@ -574,7 +563,7 @@ class EventStore(EventLog):
         """Store the state of an aggregate at its version, so that `load_aggregate` can start there.
 
         accept_edit: the state is right for the present code, although the stream's last snapshot
-            is from before an edit. Otherwise loads keep warning of that edit.
+            is from before an edit. Otherwise loads that need it are still refused.
 
         Raises `UnsupportedPayload` for a state that would not be restored equal,
         `WrongExpectedVersion` if the stream was deleted meanwhile, and the errors of `append`."""

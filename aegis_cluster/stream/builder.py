@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import invalid_option
+from aegis_cluster.client.outdated import calling_line
 from aegis_cluster.client.user_functions import is_async
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import TOPIC_NAME_CHARS_MAX
@@ -41,7 +42,9 @@ class TopologyBuilder:
         check_name("name", chosen)
         if any(node.name == chosen for node in self.nodes):
             raise ConfigError(f"Two steps are named {chosen!r}; choose another name.", key="name")
-        self.nodes.append(Node(number, chosen, what, inputs, bool(name), _converters(convert)))
+        self.nodes.append(
+            Node(number, chosen, what, inputs, bool(name), _converters(convert), calling_line())
+        )
         return NodeOutput(number)
 
     def table(self, table_spec: Any, reader: spec.SpecialTopic, name: str) -> NodeOutput:

@@ -75,6 +75,7 @@ class Call:
     is_sink: bool = False
     key_field: str | None = None
     with_record: bool = False
+    is_peek: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +172,7 @@ class WindowAggregate:
 
     aggregate: an `Aggregator`, or a function of the window's values.
     limit: the most values of one window, if they are stored one by one.
-    has_grace: whether the application has chosen `grace_ms`.
+
     """
 
     window: WindowKind
@@ -179,7 +180,6 @@ class WindowAggregate:
     aggregate: Aggregator | Callable[..., Any]
     limit: int
     early_ms: int | None = None
-    has_grace: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,7 +213,6 @@ class StreamJoin:
     function: Callable[[Any, Any], Any]
     how: str
     limit: int
-    has_grace: bool = True
 
 
 @dataclass(frozen=True, slots=True)

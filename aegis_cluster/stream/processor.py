@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import timedelta
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, Literal, Unpack
+from typing import TYPE_CHECKING, Any, Literal, Unpack
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.connection.dry_run import end_dry_run_at
+from aegis_cluster.client.outdated import refuse_line, removed_option
 from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.errors import ConfigError, Misuse
@@ -60,16 +60,6 @@ if TYPE_CHECKING:
 
     Timestamp = str | Callable[[Any], Any] | ProcessingTime | None
     Convert = Callable[..., Any] | Mapping[int, Callable[..., Any]] | None
-
-
-class _Default(timedelta):
-    """A duration that was left out. Python may have just one `timedelta(0)`."""
-
-    def __repr__(self) -> str:
-        return "0"
-
-
-NO_GRACE: Final = _Default(0)
 
 
 class StreamProcessor(BackgroundPart):
@@ -429,11 +419,11 @@ class Stream:
         step_spec = spec.MapBatches(_callable("map_batches", function), columns)
         return _step(self, "map_batches", step_spec, name)
 
+    @removed_option("equal_numbers", "equal numbers are always one key")
     def key_by(
         self,
         key: str | Callable[[Any], Any],
         *,
-        equal_numbers: bool = False,
         with_record: bool = False,
         name: str | None = None,
     ) -> Stream:
@@ -443,14 +433,12 @@ class Stream:
         the member of an enumeration as its value.
 
         Before the next step that keeps state, the records go through a repartition topic, which
-        brings records of one key into one partition. Keys of different types are different.
-
-        equal_numbers: make 17, 17.0 and `Decimal(17)` one key, 17.
+        brings records of one key into one partition. Equal numbers, such as 17 and 17.0, are one
+        key.
         """
         function = field_getter(key) if isinstance(key, str) else _callable("key_by", key)
         field, with_record = (key, False) if isinstance(key, str) else ("", with_record)
-        apply = Columns.with_whole_keys if equal_numbers else Columns.with_keys
-        step_spec = spec.Call(function, apply, key_field=field, with_record=with_record)
+        step_spec = spec.Call(function, Columns.with_keys, key_field=field, with_record=with_record)
         return replace(_step(self, "key_by", step_spec, name), is_rekeyed=True)
 
     def branch(
@@ -500,7 +488,7 @@ class Stream:
     def window(
         self,
         size: Seconds | WindowKind,
-        grace: Seconds = NO_GRACE,
+        grace: Seconds | None = None,
         *,
         limit: int = STREAM_WINDOW_VALUES_MAX,
     ) -> WindowedStream:
@@ -508,19 +496,19 @@ class Stream:
         windows in UTC; `Tumbling` has a `zone` for local days.
 
         The result of a window is sent once, when the event-time watermark has passed its end plus
-        `grace`; later records go to the `late` stream.
+        `grace`; later records go to the `late` stream, or to the topic `<application_id>.late`.
 
-        grace: how far records may be out of order. If it is left out, `start` warns.
+        grace: how far records may be out of order. It is required, except with `PROCESSING_TIME`.
         limit: the most values of one window, if they are stored one by one; more raise
             `WindowTooLarge`.
 
         Raises `ConfigError`.
         """
         kind = window_kind(size)
-        grace_ms = span_ms(grace, "grace", least=0)
+        grace_ms = _grace_ms("window", grace, self)
         if limit < 1:
             raise invalid_option("limit", limit, "1 or more")
-        return WindowedStream(self, kind, grace_ms, limit, has_grace=grace is not NO_GRACE)
+        return WindowedStream(self, kind, grace_ms, limit)
 
     def aggregate(
         self,
@@ -559,7 +547,7 @@ class Stream:
         function: Callable[[Any, Any], Any],
         *,
         within: Seconds | None = None,
-        grace: Seconds = NO_GRACE,
+        grace: Seconds | None = None,
         how: Literal["inner", "left", "outer"] = "inner",
         load_first: bool = False,
         wait: Seconds | None = None,
@@ -603,9 +591,8 @@ class Stream:
             )
         _check_how(how, "inner", "left", "outer")
         within_ms = span_ms(within, "within", least=0)
-        has_grace = grace is not NO_GRACE
-        grace_ms = span_ms(grace, "grace", least=0)
-        step_spec = spec.StreamJoin(within_ms, grace_ms, function, how, limit, has_grace)
+        grace_ms = _grace_ms("join", grace, self, other)
+        step_spec = spec.StreamJoin(within_ms, grace_ms, function, how, limit)
         return _joined("join", step_spec, self, other, name, convert)
 
     # ---- ends
@@ -697,7 +684,13 @@ class Stream:
         with_record: bool = False,
     ) -> Stream:
         _check_arguments(with_key, with_record)
-        step_spec = spec.Call(_callable(kind, function), apply, with_key, with_record=with_record)
+        step_spec = spec.Call(
+            _callable(kind, function),
+            apply,
+            with_key,
+            with_record=with_record,
+            is_peek=kind == "peek",
+        )
         return _step(self, kind, step_spec, name)
 
 
@@ -709,7 +702,6 @@ class WindowedStream:
     kind: WindowKind
     grace_ms: int
     limit: int
-    has_grace: bool = True
 
     def aggregate(
         self,
@@ -727,8 +719,8 @@ class WindowedStream:
         own, or a dict of them.
 
         late: gets the stream of records that came after their window's result, for example
-            `late=lambda stream: stream.sink("late")`; without it these records are counted and
-            dropped.
+            `late=lambda stream: stream.sink("late")`; without it these records go to the topic
+            `<application_id>.late`.
         early: gets the stream of preliminary results, sent for each changed window whenever event
             time has advanced by `every`.
         convert: see `Stream`. It gets the state of each open window; of sessions, sliding windows
@@ -744,9 +736,7 @@ class WindowedStream:
             )
         early_ms = None if every is None else span_ms(every, "every")
         aggregator = aggregator_of(aggregate)
-        step_spec = spec.WindowAggregate(
-            self.kind, self.grace_ms, aggregator, self.limit, early_ms, self.has_grace
-        )
+        step_spec = spec.WindowAggregate(self.kind, self.grace_ms, aggregator, self.limit, early_ms)
         results = _step(_together(self.stream), "window", step_spec, name, convert)
         if late is not None:
             call_sync(discard_result, late, _at(results, NodeOutput(results.port.node, 1)))
@@ -1075,6 +1065,19 @@ def _check_arguments(with_key: bool, with_record: bool) -> None:
 
 def _ttl_ms(ttl: Seconds | None) -> int | None:
     return None if ttl is None else span_ms(ttl, "ttl")
+
+
+def _grace_ms(call: str, grace: Seconds | None, *streams: Stream) -> int:
+    if grace is not None:
+        return span_ms(grace, "grace", least=0)
+    topology = streams[0].processor.topology
+    if not all(topics_before(topology, each.port) <= topology.by_clock for each in streams):
+        refuse_line(
+            f'Give {call}() a grace, such as grace="5s": how far a record may be behind later ones.'
+            " grace=0 is right for records that come in the order of their times.",
+            "grace",
+        )
+    return 0
 
 
 def _check_how(how: str, *allowed: str) -> None:

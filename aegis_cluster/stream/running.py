@@ -13,10 +13,13 @@ from typing import TYPE_CHECKING, Any, Self
 from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.service import Service
+from aegis_cluster.errors import ProcessingFailed, TopicNotFound, TopologyChanged
 from aegis_cluster.host import system
 from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX
 from aegis_cluster.stream.admin.deploy import deployed, redeployed
+from aegis_cluster.stream.admin.failures import note_failure
 from aegis_cluster.stream.common.pool import check_program
+from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.runtime.reporting import report_of, subject_of
 from aegis_cluster.stream.runtime.worker import StreamWorker
 from aegis_cluster.stream.stores.sqlite_store import StateFolder
@@ -26,6 +29,7 @@ from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.values import plain_key
 
 if TYPE_CHECKING:
+    from aegis_cluster.basics.concurrency.failure import FirstError
     from aegis_cluster.basics.quantities import Timeout
     from aegis_cluster.client.health import Health
     from aegis_cluster.engine import StreamingEngine
@@ -49,6 +53,16 @@ class Running(StreamWorker):
 
     async def _redeploy(self) -> TopicLayout:
         return await redeployed(self._tasks.engine, self._tasks.layout, self._tasks.settings)
+
+    async def _after_failure(self, failure: FirstError) -> None:
+        engine, layout = self._tasks.engine, self._tasks.layout
+        if isinstance(failure.error, ProcessingFailed) and "skip" in failure.error.details:
+            await note_failure(engine, layout, failure.error)
+        elif isinstance(failure.error, TopicNotFound):  # a later version may have deleted it
+            try:
+                await Application(engine, self._tasks.application_id).require(layout.deployment)
+            except TopologyChanged as error:
+                failure.error = error
 
     @copies_args(key=copy_value)
     async def query(

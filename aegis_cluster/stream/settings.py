@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
@@ -19,6 +19,7 @@ from aegis_cluster.basics.options import (
     parse_options,
 )
 from aegis_cluster.basics.quantities import SECONDS_ALLOWED, duration_ms
+from aegis_cluster.client.plans import checked_on_edit
 from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.stream.topology import own_topic
 
@@ -30,14 +31,18 @@ if TYPE_CHECKING:
 ANY = OptionKind("any text", lambda value: value)
 
 
-def _names(value: Any) -> tuple[str, ...]:
-    names = (value,) if isinstance(value, str) else tuple(value)
-    if not all(isinstance(name, str) for name in names):
+def _exemptions(value: Any) -> dict[str, str]:
+    """Return the edit that is named for each step; "" if none is."""
+    names = (value,) if isinstance(value, str) else value
+    edits = dict(names) if isinstance(names, Mapping) else dict.fromkeys(names, "")
+    if not all(isinstance(text, str) for text in (*edits, *edits.values())):
         raise ValueError(value)
-    return names
+    return edits
 
 
-STEPS = OptionKind("a list with names of steps", _names, is_kept=True)
+STEPS = OptionKind(
+    "a list with names of steps, or the dict that a refusal has printed", _exemptions, is_kept=True
+)
 
 
 def span(least_ms: int) -> OptionKind:
@@ -65,13 +70,13 @@ class ProcessorOptions(TypedDict, total=False):
     state_dir: str | Path | None
     max_ahead: Seconds | None
     revision: int
-    on_edit: Literal["warn", "rebuild", "refuse"]
-    drop: str | Sequence[str]
-    partial: str | Sequence[str]
+    on_edit: Literal["rebuild", "refuse"] | None
+    drop: str | Sequence[str] | Mapping[str, str]
+    partial: str | Sequence[str] | Mapping[str, str]
     view_memory: int | str | None
     view_freshness: Seconds | None
-    keep: str | Sequence[str]
-    replace_rows: str | Sequence[str]
+    keep: str | Sequence[str] | Mapping[str, str]
+    replace_rows: str | Sequence[str] | Mapping[str, str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,13 +103,15 @@ class ProcessorSettings(Options):
         fast clock does not make the records of all others late. None: event time follows every
         record, for data that lies in the future by nature, such as appointments.
     revision: a number that rises with each version of the application. Once one has started, lower
-        ones are rejected. A higher one computes live tables and edited steps again.
-    on_edit: what a start does if a function on which state depends has changed, and `revision` has
-        not: `"warn"` that earlier records keep their results, `"rebuild"` the state, or `"refuse"`.
-    keep: steps of streams whose state is still right, although their functions have changed.
+        ones are rejected. A higher one computes all state again, except that of `keep`.
+    on_edit: by default, an edit has state computed again if the sources are complete and nobody
+        gets a result twice, and is refused otherwise. `"rebuild"` also sends results again. With
+        `"refuse"`, each edit needs a higher `revision` or an exemption.
+    keep: steps of streams whose state is still right after an edit. This exemption and the next
+        three hold for one edit: in the version that adds a name, or as a refusal has printed them.
     replace_rows: database sinks that may lose rows which cannot be computed again.
     drop: steps that were removed, and whose state may be deleted.
-    partial: steps that may lack earlier records, if their state cannot be filled with all of them.
+    partial: steps, or their new fields, that may lack earlier records.
     view_memory: the memory that DuckDB may use for all views of a worker, such as `"200MiB"`. The
         rest of their tables is in files. None: most of the machine's.
     view_freshness: a worker with views gathers its input for this time, and processes it together,
@@ -121,20 +128,21 @@ class ProcessorSettings(Options):
     state_dir: str | Path | None = option(ANY)
     max_ahead: Seconds | None = option(span(0), timedelta(hours=1))
     revision: int = option(integer(0, INTEGER_MAX), 0)
-    drop: tuple[str, ...] = option(STEPS, ())
-    partial: tuple[str, ...] = option(STEPS, ())
+    drop: Mapping[str, str] = option(STEPS, ())
+    partial: Mapping[str, str] = option(STEPS, ())
     view_memory: int | str | None = option(ANY_SIZE)
     close_after_idle: Seconds | None = option(span(1))
     stall_timeout: Seconds | None = option(span(1_000))
-    on_edit: str = option(one_of("warn", "rebuild", "refuse"), "warn")
-    keep: tuple[str, ...] = option(STEPS, ())
-    replace_rows: tuple[str, ...] = option(STEPS, ())
+    on_edit: str | None = option(ANY)
+    keep: Mapping[str, str] = option(STEPS, ())
+    replace_rows: Mapping[str, str] = option(STEPS, ())
     view_freshness: Seconds | None = option(span(1))
 
     def __post_init__(self) -> None:
         Options.__post_init__(self)
+        object.__setattr__(self, "on_edit", checked_on_edit(self.on_edit))
         required = "on_error", "commit_interval", "idle_timeout", "standby_replicas"
-        for name in (*required, "revision", "drop", "partial", "on_edit", "keep", "replace_rows"):
+        for name in (*required, "revision", "drop", "partial", "keep", "replace_rows"):
             if getattr(self, name) is None:
                 raise invalid_option(name, None, "a value, or leave it out")
         if self.dead_letter is not None and self.on_error != "dead_letter":

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics.names import bounded_name
@@ -74,6 +74,7 @@ class Node:
     inputs: the outputs that feed it.
     is_named: whether the user named it; otherwise its name contains its number.
     converters: the functions of `convert=`, by the version of the state that each returns.
+    line: that of the program which has added it.
     """
 
     number: int
@@ -82,6 +83,7 @@ class Node:
     inputs: tuple[NodeOutput, ...]
     is_named: bool = False
     converters: Mapping[int, Callable[..., Any]] = field(default_factory=dict, hash=False)
+    line: str = field(default="", compare=False)
 
     @property
     def is_stateful(self) -> bool:
@@ -168,6 +170,13 @@ def _until(ttl_ms: int | None) -> str:
 def own_topic(beginning: str, ending: str) -> str:
     """Return the name of an application's internal topic, shortened if it is too long."""
     return bounded_name(beginning, ending, bytes_max=TOPIC_NAME_CHARS_MAX)
+
+
+@lru_cache(maxsize=16)
+def _possible_repartitions(application_id: str) -> dict[str, str]:
+    numbers = range(1, STREAM_REPARTITIONS_MAX + 1)
+    names = (f"{kind}-{number}" for kind in (BY_KEYS, SINGLE_PARTITION) for number in numbers)
+    return {own_topic(f"{application_id}.{name}", ".repartition"): name for name in names}
 
 
 @dataclass(frozen=True)
@@ -278,9 +287,7 @@ class Topology:
     @property
     def possible_repartitions(self) -> dict[str, str]:
         """The names that repartition nodes can have, by their topics, in order."""
-        numbers = range(1, STREAM_REPARTITIONS_MAX + 1)
-        names = (f"{kind}-{number}" for kind in (BY_KEYS, SINGLE_PARTITION) for number in numbers)
-        return {self._own(f".{name}", ".repartition"): name for name in names}
+        return dict(_possible_repartitions(self.application_id))
 
     def changelog_topic(self, topic: str) -> str:
         """Return the name of the changelog for the tasks of a topic."""

@@ -8,11 +8,13 @@ health check. `_recreate` recreates an object after a fork.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 from aegis_cluster import event
 from aegis_cluster.basics import arguments
+from aegis_cluster.client.outdated import removed_option
+from aegis_cluster.client.plans import OnEdit, checked_on_edit
 from aegis_cluster.client.portal import (
     Blocking,
     BlockingJob,
@@ -172,6 +174,7 @@ class ProjectionRunner(BlockingJob[event.ProjectionRunner]):
     state = on_event_loop(event.ProjectionRunner.state)
     states = on_event_loop(event.ProjectionRunner.states)
 
+    @removed_option("strict_upcasters", "an edited upcaster now always counts")
     def __init__(
         self,
         store: EventStore,
@@ -180,13 +183,13 @@ class ProjectionRunner(BlockingJob[event.ProjectionRunner]):
         *,
         on_error: Literal["stop", "skip", "dead_letter"] = "stop",
         dead_letter: str | None = None,
-        strict_upcasters: bool = False,
-        on_edit: Literal["warn", "rebuild", "refuse"] = "warn",
+        on_edit: OnEdit = None,
+        keep: str | Collection[str] = (),
     ) -> None:
         """See `aegis_cluster.event.ProjectionRunner`."""
         arguments.instance(store, EventStore, "store", "give an EventStore of aegis_cluster.sync")
         options: dict[str, Any] = {"on_error": on_error, "dead_letter": dead_letter}
-        options |= {"strict_upcasters": strict_upcasters, "on_edit": on_edit}
+        options |= {"on_edit": checked_on_edit(on_edit), "keep": keep}
         runner = event.ProjectionRunner(async_object_of(store), projection, target, **options)
         super().__init__(portal_of(store), runner)
         self._recreate = lambda: ProjectionRunner(store, projection, target, **options)

@@ -134,7 +134,7 @@ class Processor(Resident):
         readings = processor.source(self.topic)
         readings.sink("passed")
         readings.aggregate(Count()).sink("counts")
-        readings.window(timedelta(hours=1)).aggregate(Count()).sink("counts")
+        readings.window(timedelta(hours=1), grace=0).aggregate(Count()).sink("counts")
         async with await processor.start() as running:
             await _first(running.wait(), self._take(engine.subscribe("passed", start="earliest")))
 

@@ -156,7 +156,7 @@ def test_windows_close_by_event_time_and_by_skipped_time(aegis, engine):
         (by_field.source("orders", timestamp="at"), "1m", "jobs"),
         (by_clock.source("orders", timestamp=PROCESSING_TIME), "1000d", "mails"),
     ):
-        source.key_by(lambda _: "all").window(Tumbling(size)).aggregate(Count()).sink(sink)
+        source.key_by(lambda _: "all").window(Tumbling(size), grace=0).aggregate(Count()).sink(sink)
     for at in (1, 2, 600):
         engine.publish("orders", {"at": at}, key="ann")
     with sync.Background(engine, by_field, by_clock) as background:

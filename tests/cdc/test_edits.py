@@ -1,6 +1,7 @@
 """Edits of connectors, mirrors, subscriptions and publishers that the drawn ones do not reach."""
 
 import random
+import re
 
 import pytest
 
@@ -99,8 +100,10 @@ def test_rows_that_only_the_mirror_has_stay_until_their_loss_is_accepted(shop):
     shop.insert("orders")
     shop.settle(archive, mirror)
     archive.stop()
-    assert "accept_loss" in deployed().warnings[0]
-    assert "accept_loss" in deployed(columns=["id", "name"]).warnings[0]  # two versions later
+    for settings in ({}, {"columns": ["id", "name"]}):  # also two versions later
+        (refusal,) = shop.connector(tables={"users": CDCConfig(**settings)}).plan().refusals
+        assert "accept_loss" in refusal
+        assert not deployed(**settings, keep=re.search(r"keep='(\w+)'", refusal)[1]).losses
     assert len(shop.rows("copy.db", "users")) == 4
     assert "left out deletions" in deployed(columns=["id"], accept_loss=True).losses[0]
     assert shop.rows("copy.db", "users") == [{"id": 2}, {"id": 3}, {"id": 4}]

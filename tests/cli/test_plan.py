@@ -92,7 +92,7 @@ def engine(tmp_path, monkeypatch):
         yield engine
 
 
-def module(text=FORMS["a blocking function"], *, revision=1, factor=1, on_edit="warn"):
+def module(text=FORMS["a blocking function"], *, revision=1, factor=1, on_edit=None):
     """Write the next version of the module, in a directory of its own, and return its name."""
     name = "planned_shop"
     sys.modules.pop(name, None)
@@ -153,10 +153,8 @@ def test_exit_codes_follow_on_edit_and_strict(engine, plan, against, monkeypatch
         monkeypatch.setenv("AEGIS_BOOTSTRAP", "tcp://127.0.0.1:1")
     plan(f"{deployed}:jobs", "--save", "saved.json")
     assert plan(f"{deployed}:jobs", *against, "--strict")["parts"][0]["changes"] == []
-    edited = f"{module(factor=100)}:jobs"
-    assert plan(edited, *against)["parts"][0]["warnings"]
-    strictly = plan(edited, *against, "--strict", code=3)
-    assert (strictly["would_start"], strictly["passes"]) == (True, False)
+    edited = plan(f"{module(factor=100)}:jobs", *against, "--strict")
+    assert edited["parts"][0]["outcome"] == "recomputed"
     refused = plan(f"{module(factor=100, on_edit='refuse')}:jobs", *against, code=3)
     assert (refused["would_start"], refused["parts"][0]["outcome"]) == (False, "rejected")
 
@@ -252,3 +250,52 @@ def test_an_edit_is_seen_beside_a_source_that_the_deployment_creates(
     (part,) = plan(f"{name}:jobs", code=3 * (outcome == "rejected"))["parts"]
     assert part["outcome"] == outcome
     assert "the function of sum is edited" in part["changes"]
+
+
+COPIER = """
+from aegis_cluster.stream import StreamProcessor, Sum
+
+copier = StreamProcessor(None, "copier")
+copier.source("a").aggregate(Sum(), name="sum").sink("sums")
+{}
+
+async def jobs(engine):
+    await engine.create_topic("copies", exist_ok=True)
+    return copier
+"""
+
+
+@pytest.mark.parametrize("has_gap", [False, True])
+def test_a_topic_that_the_deployment_creates_hides_no_other_refusal(engine, plan, has_gap):
+    for topic in ("a", "sums"):
+        engine.create_topic(topic)
+    engine.publish("a", 1, key="k")
+    assert run(["stream", "run", f"{module(COPIER.format(''))}:copier", "--until-end"]) == 0
+    if has_gap:
+        engine.delete_topic("a")
+        engine.create_topic("a")
+    name = module(COPIER.format('copier.source("a").sink("copies")'))
+    (part,) = plan(f"{name}:jobs", "--strict", code=3 * has_gap)["parts"]
+    assert ["created again" in text for text in part["refusals"]] == [True] * has_gap
+
+
+OUTDATED = """
+from aegis_cluster.stream import Count, StreamProcessor, TableSink
+
+jobs = StreamProcessor(None, "old", on_edit="warn")  # must change
+keyed = jobs.source("a").key_by("store", equal_numbers=True)  # must change
+keyed.window("1m").aggregate(Count()).sink("sums")  # must change
+keyed.window("1h", grace=0).aggregate(Count()).sink("sums")
+keyed.join(keyed, max, within="1m").sink("sums")  # must change
+keyed.flat_map(list).sink(TableSink("report.db", "lines"))  # must change
+"""
+
+
+def test_a_plan_names_each_line_of_an_older_program_that_must_change(engine, plan):
+    for topic in ("a", "sums"):
+        engine.create_topic(topic)
+    parts = plan(f"{module(OUTDATED)}:jobs", code=3)["parts"]
+    named = [text.partition(": ")[0] for part in parts for text in part["refusals"]]
+    lines = enumerate(Path(sys.modules["planned_shop"].__file__).read_text().splitlines(), 1)
+    marked = [f"planned_shop.py, line {n}" for n, line in lines if "must change" in line]
+    assert sorted(named) == sorted(marked)

@@ -1,13 +1,16 @@
 """Runs a processor on a simulated node, edits it, deploys the edit, and holds it to its plan.
 
 A version of a program is a dict with a choice for each option. Its results go to a table, which is
-compared with that of a fresh run on a copy of the input that never expires.
+compared with that of a fresh run on a copy of the input that never expires. An edit is deployed
+with default options. If that is refused, the old version has to go on, and each remedy has to work.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 import sqlite3
+from ast import literal_eval
 from contextlib import closing, suppress
 from itertools import count
 from random import Random
@@ -24,18 +27,16 @@ from tests.stream.deploying import opened_shop
 CUSTOMERS = ("ann", "bob", "cy")
 STEP = "step"
 SETTINGS = {
-    "ProcessorOptions.on_edit": ["warn", "rebuild", "refuse"],
-    "ProcessorOptions.revision": [0, 1],
-    "ProcessorOptions.drop": [(), (STEP, "other", "pairs", "rows")],
-    "ProcessorOptions.partial": [(), (STEP, "other", "pairs", "rows", "sink.results")],
-    "ProcessorOptions.keep": [(), (STEP,)],
-    "ProcessorOptions.replace_rows": [(), ("sink.results",)],
+    "ProcessorOptions.on_edit": [None],
+    "ProcessorOptions.revision": [0],
+    **{f"ProcessorOptions.{name}": [()] for name in ("drop", "partial", "keep", "replace_rows")},
 }
-"""These accompany an edit, and say how it is to be handled."""
+"""These have their defaults, until a refusal advises another value."""
+REFUSALS = TopologyChanged, ProcessingFailed
 SINK = {
     "TableSink.table": ["results", "renamed"],
     "TableSink.database": ["first.db", "second.db"],
-    "TableSink.keep_rows": [False, True],
+    "TableSink.keep_rows": [False],
 }
 
 
@@ -51,21 +52,37 @@ class Version(dict):
         return super().__getitem__(option)
 
 
-def only_edit(choices, option):
-    """Return choices in which this option is the only one that can be edited."""
-    every = choices | SINK | SETTINGS
-    return {name: values if name == option else values[:1] for name, values in every.items()}
+def remedies(version, old, refusal):
+    """Yield the version after each remedy that a refusal prints, and whether that gives up
+    results."""
+    names = [option for option in version if option.endswith(".name")]
+    for sentence in re.split(r"(?<=\.) (?=[A-Z])", refusal):
+        renamed = {}
+        if "another name" in sentence and "name=" not in sentence:
+            renamed = {it: f"{version[it]}-2" for it in names if repr(version[it]) in sentence}
+        for name, text in re.findall(r"\b(\w+)=(\d+|True|'.*?'|\[.*?\]|\{'.*?\})", sentence):
+            value = literal_eval(text)
+            if name == "name":
+                edit = {option: old[option] for option in names}
+            elif name == "keep_rows":
+                edit = {"TableSink.keep_rows": True}
+            else:
+                edit = renamed | {f"ProcessorOptions.{name}": value}
+            yield Version(version | edit), name not in ("revision", "drop", "name")
+        if "another table" in sentence:
+            yield Version(version | {"TableSink.table": version["TableSink.table"] + "2"}), False
 
 
-def check_seed(directory, seed, choices, build, *, resets_after_expiry=False):
+def check_seed(directory, seed, choices, build, *, resets_after_expiry=False, edits=None):
     """Run one trial.
 
     choices: the values of each option.
     build: adds the steps of a version to a processor, and returns its results.
+    edits: the only option to edit.
     """
     directory.mkdir(exist_ok=True)
     with opened_shop(directory, seed, partitions=1 + seed % 2) as shop:
-        Trial(shop, Random(seed), SINK | SETTINGS | choices, build).run(resets_after_expiry)
+        Trial(shop, Random(seed), SINK | SETTINGS | choices, build).run(resets_after_expiry, edits)
 
 
 class Trial:
@@ -74,18 +91,18 @@ class Trial:
         self.numbers, self.fresh_runs = count(), count()
         self.worker = None
         self.is_exact = True
-        """No plan has announced that the table differs from that of a fresh run."""
+        """The user has accepted nothing that makes the table differ from that of a fresh run."""
         shop.have_topic("all")
         for customer in CUSTOMERS:
             for key in (customer, customer.upper()):
                 row = {"rate": len(customer), "at": 0}
                 shop.run(shop.engine.publish("customers", row, key=key, timestamp=from_ms(0)))
 
-    def run(self, resets_after_expiry):
+    def run(self, resets_after_expiry, edits):
         chance = self.chance
-        old = Version({option: chance.choice(values) for option, values in self.choices.items()})
-        old |= {option: values[0] for option, values in (SETTINGS | SINK).items()}
-        old |= {option: None for option in old if option.endswith(".convert")}
+        old = self.drawn()
+        while edits and edits not in old.used:
+            old = self.drawn()
         rollout = Rollout.draw(chance)
         if resets_after_expiry:
             rollout = rollout._replace(has_expired_input=True)
@@ -94,28 +111,36 @@ class Trial:
         assert self.rows(old) == self.fresh(old)
         if rollout.has_expired_input:
             self.shop.expire("orders")
-        new = self.edited(old)
-        resets = chance.random() < 0.15 or resets_after_expiry
+        new = self.edited(old, edits)
+        resets = (chance.random() < 0.15 and not edits) or resets_after_expiry
         edit = {
             option: (old.get(option), it) for option, it in new.items() if it != old.get(option)
         }
         used = {option: old[option] for option in sorted(old.used)}
         print(used, edit, rollout, f"{resets=}", sep="\n")  # noqa: T201 - shown if the test fails
-        if self.deploy(old, new, rollout, resets=resets) and rollout.rolls_back:
-            revision = new["ProcessorOptions.revision"]
-            old["ProcessorOptions.revision"] = revision and revision + 1
+        new = self.deploy(old, new, rollout, resets=resets)
+        if rollout.rolls_back and new is not old:
             self.deploy(new, old, rollout, resets=False)
 
-    def edited(self, old):
+    def drawn(self):
+        chance = self.chance
+        version = Version(
+            {option: chance.choice(values) for option, values in self.choices.items()}
+        )
+        version |= {option: values[0] for option, values in (SETTINGS | SINK).items()}
+        version |= {option: None for option in version if option.endswith(".convert")}
+        self.app(version)  # which notes the options that it uses
+        return version
+
+    def edited(self, old, only):
         chance = self.chance
         new = Version(old)
-        options = sorted(old.used - SETTINGS.keys() - {"kind"})
+        options = [only] if only else sorted(old.used - SETTINGS.keys() - {"kind"})
         options = [option for option in options if len(self.choices[option]) > 1]
         for option in chance.sample(options, min(len(options), chance.choice([1, 1, 2]))):
             new[option] = chance.choice([it for it in self.choices[option] if it != old[option]])
-        for option in SETTINGS:
-            if chance.random() < (0.2 if option.endswith("keep") else 0.6):
-                new[option] = chance.choice(self.choices[option][1:] or [old[option]])
+        if chance.random() < 0.3:
+            new["new topic"] = "added"
         return new
 
     # ---- the program and its input
@@ -128,6 +153,8 @@ class Trial:
             version["TableSink.table"],
             keep_rows=version["TableSink.keep_rows"],
         )
+        if name == "app" and version.get("new topic"):
+            app.source("more").sink(version["new topic"])
         return self.build(app, topic, version).sink(sink)
 
     def database(self, version, name="app"):
@@ -169,7 +196,7 @@ class Trial:
     # ---- a deployment
 
     def deploy(self, old, new, rollout, *, resets):
-        """Returns whether the new version has started."""
+        """Returns the version that runs in the end."""
         shop = self.shop
         stop = asyncio.Event()
         publisher = shop.world.program("publisher")
@@ -182,13 +209,14 @@ class Trial:
         before = self.rows(old)
         if resets:
             self.is_exact &= not shop.run(reset_application(shop.engine, "app")).losses
-        (planner,) = self.app(new).planners()
-        plan = shop.run(planner.plan(shop.engine))
+        plan = self.plan(new)
         print(plan)  # noqa: T201
         if not (resets or rollout.has_expired_input or plan.refusals):
-            self.check_offline(old, planner, plan)
+            self.check_offline(old, new, plan)
+        if new.get("new topic"):
+            shop.have_topic(new["new topic"])
         if plan.refusals:
-            with pytest.raises(TopologyChanged) as caught:
+            with pytest.raises(REFUSALS) as caught:
                 shop.start(self.app(new))
             assert all(refusal[:30] in str(caught.value) for refusal in plan.refusals)
         else:
@@ -202,11 +230,46 @@ class Trial:
             shop.run(running.stop())
         elif resets:
             assert self.rows(old) == before
-            return False
-        version = old if plan.refusals else new
-        self.finish(version)
-        self.check(old, version, plan, before)
-        return not plan.refusals
+        else:
+            self.finish(old)
+            assert not self.is_exact or self.rows(old) == self.fresh(old)
+            before = self.rows(old)
+        if plan.refusals:
+            ways = self.ways_to_start(old, new)
+            if not ways:  # it takes a function that only the user can write
+                assert "convert=" in str(plan.refusals), plan.refusals
+                return old
+            new, gives_up = self.chance.choice(ways)
+            plan = self.plan(new)
+            print({option: new[option] for option in SETTINGS}, plan)  # noqa: T201
+            self.is_exact &= not (gives_up and (plan.losses or self.is_edited(plan)))
+        self.finish(new)
+        self.check(old, new, plan, before)
+        return new
+
+    def plan(self, version):
+        (planner,) = self.app(version).planners()
+        planner.coming = frozenset(["added"])
+        return self.shop.run(planner.plan(self.shop.engine))
+
+    def ways_to_start(self, old, version, depth=0):
+        """Apply each remedy of the first refusal, and then those of the refusals that are left.
+        Each has to remove its refusal, and to lead to a start."""
+        refusals = self.plan(version).refusals
+        if not refusals:
+            return [(version, False)]
+        assert depth < 8, refusals
+        found = [*remedies(version, old, refusals[0])]
+        ways = []
+        for mended, gives_up in self.chance.sample(found, 1) if depth and found else found:
+            assert refusals[0] not in self.plan(mended).refusals, mended
+            further = self.ways_to_start(old, mended, depth + 1)
+            ways += [(way, gives_up or later) for way, later in further]
+        return ways
+
+    @staticmethod
+    def is_edited(plan):
+        return any(change.endswith("is edited") or " was " in change for change in plan.changes)
 
     async def publishing(self, stop):
         async with StreamingEngine.connect(self.shop.bootstrap) as engine:
@@ -242,22 +305,19 @@ class Trial:
         self.shop.until("the old version has ended", lambda: "has_ended" in worker)
         assert may_fail or "error" not in worker
 
-    def check_offline(self, old, planner, plan):
+    def check_offline(self, old, new, plan):
         if self.is_exact and old["TableSink.database"] == "first.db":
-            (earlier,) = self.app(old).planners()
+            (earlier,), (planner,) = self.app(old).planners(), self.app(new).planners()
             offline = planner.compare(earlier.definition())
-            if not (plan.warnings or offline.warnings or "convert" in str(offline.refusals)):
+            if not (offline.warnings or "convert" in str(offline.refusals)):
                 assert offline.outcome == plan.outcome
 
     def check(self, old, version, plan, before):
         rows = self.rows(version)
-        if not plan.refusals:
-            doubts = [text for text in plan.warnings if "could get different" not in text]
-            self.is_exact &= not (doubts or (plan.losses and plan.outcome != "recomputed"))
-            # The drawn converters leave the state as it is, whatever was edited.
-            is_edited = any(change.endswith("is edited") for change in plan.changes)
-            self.is_exact &= not (is_edited and "converted to" in str(plan.actions))
-            self.is_exact &= not any("lacks earlier" in it or "cannot" in it for it in plan.losses)
+        # The drawn converters leave the state as it is, whatever was edited.
+        self.is_exact &= not (self.is_edited(plan) and "converted to" in str(plan.actions))
+        if self.is_exact:
+            assert not [text for text in plan.warnings if "could get different" not in text]
         if self.is_exact:
             fresh = self.fresh(version)
             pairs = [(rows.get(key), fresh.get(key)) for key in rows | fresh]

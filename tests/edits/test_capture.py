@@ -1,6 +1,8 @@
 """Drawn edits of connectors, mirrors and feed subscriptions have the results that were planned."""
 
 import random
+import re
+from ast import literal_eval
 from collections import Counter
 from dataclasses import replace
 
@@ -52,7 +54,7 @@ FILTERS = {
     "where": [None, is_even, is_odd],
     "snapshot": [True, False],
 }
-CHOICES = {"on_edit": ["warn", "rebuild", "refuse"], "accept_loss": [False, True]}
+CHOICES = {"on_edit": [None, None, "rebuild", "refuse"], "accept_loss": [False, False, True]}
 SOURCES = [{}, {}, {"tables": ["users"]}, {"tables": ["users", "orders"]}, {"exclude": ["orders"]}]
 NAMES = [["users"], ["orders"], ["users", "orders"], ["*"], ["u*"]]
 
@@ -67,7 +69,7 @@ def test_each_option_is_drawn_or_has_no_effect():
     check_options(
         options_of(*parts),
         drawn=[
-            *(f"CDCConfig.{name}" for name in (*FILTERS, *CHOICES, "start")),
+            *(f"CDCConfig.{name}" for name in (*FILTERS, *CHOICES, "start", "revision", "keep")),
             *(f"{name}.{option}" for name in names for option in ("tables", "exclude")),
             *("CDCEngine.source", "CDCEngine.tables", "CDCEngine.apply_to.tables"),
             *("CDCEngine.subscribe.tables", "CDCEngine.subscribe.config"),
@@ -110,6 +112,14 @@ def drawn_config(chance, old=None, **more):
 
 def deployments(rollout, old, new):
     return [new, old] if rollout.rolls_back else [new]
+
+
+def remedied(chance, config, refusals):
+    """Return the settings after one of the remedies that the first refusal prints, if there is
+    one."""
+    found = re.findall(r"(revision|keep|accept_loss)=('\w+'|\d+)", refusals[0])
+    name, text = chance.choice(found or [(None, None)])
+    return name and replace(config, **{name: literal_eval(text)})
 
 
 # ---- connectors
@@ -164,7 +174,15 @@ def edit_connector(directory, seed):
                 assert all(refusal in str(error) for refusal in plan.refusals)
                 if rollout.old_version == "rolling":
                     shop.settle(running, mirror)
-                return
+                    running.stop()
+                while plan.refusals:
+                    if not (config := remedied(chance, config, plan.refusals)):
+                        return
+                    edited = version(source, config)
+                    refused, plan = plan.refusals[0], edited.plan()
+                    assert refused not in plan.refusals
+                assert edited.start() is None
+                is_whole &= config.keep is None
             if rollout.old_version == "killed":  # again, while it carries the plan out
                 shop.until("it has the lease", lambda: edited.part.state.role == "running", 0.001)  # noqa: B023
                 shop.sleep(chance.uniform(0, 0.05))
@@ -176,7 +194,9 @@ def edit_connector(directory, seed):
             copied = shop.rows("copy.db", "users")
             if not plan.losses:
                 assert only_copies <= {row["id"] for row in copied}
-            is_whole &= not any("history of the feed" not in text for text in plan.warnings)
+            assert all(
+                "history of the feed" in it or "no longer hide" in it for it in plan.warnings
+            )
             fresh = fresh_rows(shop, "users", config)
             if is_whole and config.snapshot:
                 has_deletes = config.operations is None or len(config.operations) > 2
@@ -289,14 +309,19 @@ def edit_subscription(directory, seed):
             if error is not None:
                 is_in_the_way = any("running" in text for text in plan.warnings)
                 assert plan.refusals or (is_in_the_way and rollout.old_version == "rolling"), error
-                return
+                if rollout.old_version == "rolling":
+                    return
+                config = remedied(chance, config, plan.refusals)
+                edited = version(names, config)
+                plan = edited.plan()
+                assert edited.start() is None
             assert not plan.refusals
             running = edited
             shop.write(chance)
             settle()
             assert wanted(names, config) - earlier <= {*got}
             is_whole &= not plan.losses and config.start == first.start
-            is_whole &= not any("other settings" in text for text in plan.warnings)
+            is_whole &= config.keep is None
             if is_whole:
                 assert wanted(names, config) <= {*got}, plan
             repeated = {at for at in before if got[at] > before[at]}

@@ -2,6 +2,8 @@
 
 import asyncio
 import random
+import re
+from ast import literal_eval
 from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import dataclass, replace
 
@@ -41,8 +43,8 @@ class Version:
     has_keys: bool = False
     has_count: bool = False
     name: str = "Account"
-    on_edit: str = "warn"
-    strict_upcasters: bool = False
+    on_edit: str | None = None
+    keep: tuple[str, ...] = ()
     snapshot_every: int = 2
 
 
@@ -59,8 +61,8 @@ FIELD_EDITS = {
     "has_keys": lambda _old, _chance: False,
     "has_count": other([False, True]),
     "name": other(["Account", "Wallet"]),
-    "on_edit": other(["warn", "rebuild", "refuse"]),
-    "strict_upcasters": other([False, True]),
+    "on_edit": other([None, "rebuild", "refuse"]),
+    "keep": other([(), ("stale",)]),
     "snapshot_every": other([2, 3]),
 }
 STORE_OPTIONS = {"EventStore.upcasters": "rate", "EventStore.subject_keys": "has_keys"}
@@ -72,14 +74,14 @@ PROJECTION_OPTIONS = STORE_OPTIONS | {
     "Projection.streams": "streams",
     "Projection.event_types": "event_types",
     "ProjectionRunner.on_edit": "on_edit",
-    "ProjectionRunner.strict_upcasters": "strict_upcasters",
+    "ProjectionRunner.keep": "keep",
 }
 SNAPSHOT_OPTIONS = STORE_OPTIONS | {
     "AggregateRoot.apply": "factor",
     "AggregateRoot.snapshot": "has_count",
     "AggregateRoot.restore": "has_count",
     "AggregateRoot.snapshot_revision": "revision",
-    "AggregateRoot.snapshot_on_edit": "on_edit",
+    "AggregateRoot.keep_snapshots": "keep",
     "EventStore.snapshot_every": "snapshot_every",
     "AggregateSnapshots.kind": "name",
 }
@@ -120,7 +122,6 @@ def draw_versions(chance, options):
     old = Version(
         rate=chance.choice([None, 100]),
         has_keys=chance.random() < 0.3,
-        on_edit=chance.choice(["warn", "rebuild", "refuse"]),
     )
     fields = chance.sample(sorted({*options.values()}), chance.choice([0, 1, 1, 1, 2, 2]))
     return old, replace(old, **{f: FIELD_EDITS[f](getattr(old, f), chance) for f in fields})
@@ -221,7 +222,7 @@ def runner_of(bank, version):
         Totals(),
         bank.folder / "tables",
         on_edit=version.on_edit,
-        strict_upcasters=version.strict_upcasters,
+        keep=version.keep,
     )
 
 
@@ -249,12 +250,12 @@ async def deploy_projection(bank, old, new, caplog, *, is_pure):
             return plan
         totals = totals_of(runner, new)
     assert plan.outcome != "rejected"
-    assert all(warning in caplog.text for warning in plan.warnings)
+    assert not plan.warnings
     if plan.outcome == "recomputed":
         assert runner.applied <= plan.reread
     if plan.outcome == "recomputed" or (plan.is_new and not plan.losses):
         assert totals == bank.fresh_totals(new)
-    elif is_pure and not (plan.warnings or plan.losses):
+    elif is_pure and not plan.losses:
         assert totals == bank.fresh_totals(new), "an edit was silent"
     if is_pure and old.name == new.name and (plan.warnings or plan.outcome != "kept"):
         assert offline.changes
@@ -285,6 +286,10 @@ async def projection_trial(bank, old, new, rollout, caplog):
             await bank.append_to_all()
             await first.catch_up()
             assert totals_of(first, old) == bank.fresh_totals(old), "the old version still runs"
+            for edit in re.findall(r"keep='(\w+)'", plan.refusals[0]):
+                kept = replace(new, keep=(edit,))
+                later = await deploy_projection(bank, old, kept, caplog, is_pure=False)
+                assert later.outcome == "kept" or "lacks" in later.refusals[0]
         running.cancel()
         with suppress(asyncio.CancelledError, Misuse):  # the new version has taken over
             await running
@@ -323,7 +328,7 @@ def aggregate_of(version):
         "apply": apply,
         "__init__": initialize_with_count if version.has_count else initialize,
     }
-    members |= {"snapshot_revision": version.revision, "snapshot_on_edit": version.on_edit}
+    members |= {"snapshot_revision": version.revision, "keep_snapshots": version.keep}
     return type(version.name, (AggregateRoot,), members)
 
 
@@ -336,7 +341,7 @@ async def save_to_all(bank, version, kind=None):
         bank.note(stream, event)
 
 
-async def deploy_aggregate(bank, version, caplog):
+async def deploy_aggregate(bank, version, caplog, *, is_pure=True):
     """Load all accounts with a version, and compare that with its plan. Return the plan."""
     kind = aggregate_of(version)
     store = bank.store(version)
@@ -351,8 +356,9 @@ async def deploy_aggregate(bank, version, caplog):
         except REJECTIONS as error:
             errors.add(str(error))
     assert errors == {*plan.refusals}
-    assert bool(plan.warnings) == bool(caplog.text)
-    if not (plan.warnings or plan.refusals):
+    assert not plan.warnings
+    assert not caplog.text
+    if is_pure and not plan.refusals:
         assert totals == bank.fresh_totals(version), "an edit was silent"
     return plan
 
@@ -364,8 +370,11 @@ async def snapshot_trial(bank, old, new, rollout, caplog):
         await bank.append_to_all()
     if rollout.has_expired_input:
         await bank.store(old).configure("account-1", max_count=5)
-    if (await deploy_aggregate(bank, new, caplog)).outcome == "rejected":
+    if refusals := (await deploy_aggregate(bank, new, caplog)).refusals:
         assert (await deploy_aggregate(bank, old, caplog)).outcome == "kept"
+        for edits in re.findall(r"keep_snapshots=(\[.*?\])", refusals[0]):
+            kept = replace(new, keep=literal_eval(edits))
+            assert not (await deploy_aggregate(bank, kept, caplog, is_pure=False)).refusals
         return
     for _ in range(3 if rollout.is_busy else 0):
         await save_to_all(bank, new)

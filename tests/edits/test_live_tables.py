@@ -7,7 +7,7 @@ import pytest
 from aegis_cluster.stream import Count, GroupedTable, Last, Max, StreamProcessor, Sum, Table
 from aegis_cluster.stream.deployments import functions
 from tests.edits.rollouts import check_options, options_of, seeds
-from tests.edits.streams import STEP, check_seed, only_edit
+from tests.edits.streams import STEP, check_seed
 from tests.planted import assert_found, fails, replacing
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
@@ -95,7 +95,6 @@ def test_every_option_is_drawn_or_has_no_effect_on_state():
 @pytest.mark.mistakes
 def test_an_edit_that_is_not_noticed_is_found(tmp_path_factory):
     def run(seed):
-        choices = only_edit(CHOICES, "Table.map.function")
-        check_seed(tmp_path_factory.mktemp("run"), seed, choices, build)
+        check_seed(tmp_path_factory.mktemp("run"), seed, CHOICES, build, edits="Table.map.function")
 
-    assert_found(replacing(functions, "is_edited", lambda *_: False), fails(run), seeds=range(3))
+    assert_found(replacing(functions, "differ", lambda *_: False), fails(run), seeds=range(3))

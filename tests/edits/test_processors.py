@@ -7,12 +7,14 @@ from dataclasses import dataclass
 import pytest
 
 from aegis_cluster.stream import (
+    Avg,
     Collect,
     Count,
     First,
     Hopping,
     Last,
     Max,
+    Min,
     Session,
     Sliding,
     Stream,
@@ -25,7 +27,7 @@ from aegis_cluster.stream import (
 from aegis_cluster.stream.deployments import functions, table_losses
 from aegis_cluster.stream.settings import ProcessorOptions
 from tests.edits.rollouts import check_options, options_of, seeds
-from tests.edits.streams import SETTINGS, SINK, STEP, check_seed, only_edit
+from tests.edits.streams import SETTINGS, SINK, STEP, check_seed
 from tests.planted import assert_found, fails, replacing
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
@@ -56,6 +58,14 @@ def scaled(factor):
     return lambda order: order | {"total": order["total"] * factor}
 
 
+def is_small(order):
+    return order["total"] < 2
+
+
+def is_tipped(order):
+    return order.get("tip") == 1
+
+
 def tallied(step):
     def tally(record, state):
         n, total = state.value or (0, 0)
@@ -72,6 +82,12 @@ AGGREGATES = [
     {"n": Count(), "total": Sum(lambda order: order["total"] * 100)},
     {"n": Count(), "total": Max("total")},
     {"n": Count(), "total": Sum("at")},
+    {"n": Count(), "total": Avg("total"), "least": Min("total")},
+    Count(),
+    Sum("total"),
+    Avg("total"),
+    Max("total"),
+    First("total"),
 ]
 NAMES = [STEP, "other"]
 CONVERTERS = [None, same]
@@ -86,9 +102,16 @@ CHOICES = {
     "Stream.map.function": [scaled(1), scaled(100)],
     "Stream.flat_map.function": [lambda order: [order], lambda order: [scaled(2)(order)]],
     "Stream.map_batches.function": [list, lambda orders: [*map(scaled(3), orders)]],
-    "Stream.branch.conditions": [lambda _: True, lambda order: order["total"] != 4],
+    "Stream.branch.conditions": [
+        conditions
+        for edited in (lambda order: order["total"] == 4, lambda order: order["total"] > 5)
+        for conditions in ([edited], [edited, is_tipped], [is_small, edited, is_tipped])
+    ],
+    "output of the branch": [0, 1, -1],
+    "Stream.merge.others": [[], [scaled(2)], [scaled(3)], [scaled(2), scaled(7)], [scaled(2)] * 2],
+    "second input of the join": [dict, lambda row: row | {"rate": 9}],
     "Stream.key_by.key": [None, "customer", "store", lambda order: order["store"].lower()],
-    "Stream.key_by.equal_numbers": [False, True],
+
     "Stream.aggregate.aggregate": AGGREGATES,
     "Stream.aggregate.ttl": [None, "30d", "60d"],
     "Stream.aggregate.name": NAMES,
@@ -110,7 +133,10 @@ CHOICES = {
     "Stream.to_table.ttl": [None, "30d", "60d"],
     "Stream.to_table.name": NAMES,
     "Stream.to_table.convert": CONVERTERS,
-    "Stream.join.function": [lambda order, _: order, lambda order, _: scaled(5)(order)],
+    "Stream.join.function": [
+        lambda order, _: order,
+        lambda order, row: scaled(row["rate"] if row else 1)(order),
+    ],
     "Stream.join.within": ["1d", "2d"],
     "Stream.join.grace": ["1d", "2d"],
     "Stream.join.how": ["inner", "left"],
@@ -128,10 +154,12 @@ def build(app, topic, version):
         .map(version["Stream.map.function"])
         .flat_map(version["Stream.flat_map.function"])
         .map_batches(version["Stream.map_batches.function"])
-        .branch(version["Stream.branch.conditions"])[0]
+        .branch(*version["Stream.branch.conditions"])[version["output of the branch"]]
     )
+    if others := version["Stream.merge.others"]:
+        orders = orders.merge(*map(orders.map, others))
     if key := version["Stream.key_by.key"]:
-        orders = orders.key_by(key, equal_numbers=version["Stream.key_by.equal_numbers"])
+        orders = orders.key_by(key)
 
     def options(method, *names):
         return {name: version[f"{method}.{name}"] for name in (*names, "name", "convert")}
@@ -144,9 +172,15 @@ def build(app, topic, version):
             return rows.to_table(**options("Stream.to_table", "ttl"))
         case "join":
             given = options("Stream.join", "function", "how", "within", "grace")
-            orders = orders.join(app.source("customers"), **given)
+            orders = orders.join(
+                app.source("customers").map(version["second input of the join"]), **given
+            )
         case "lookup":
-            rows = app.table("customers", name="rows")
+            rows = (
+                app.source("customers")
+                .map(version["second input of the join"])
+                .to_table(name="rows")
+            )
             orders = orders.join(rows, **options("Stream.join", "function", "how"))
     if kind in ("aggregate", "join", "lookup"):
         return orders.aggregate(**options("Stream.aggregate", "aggregate", "ttl"))
@@ -168,6 +202,17 @@ def build(app, topic, version):
 @seeds(12)
 def test_an_edit_does_what_its_plan_says(tmp_path, seed):
     check_seed(tmp_path, seed, CHOICES, build)
+
+
+EDITED_ALONE = sorted(CHOICES.keys() - {"kind"})
+
+
+@pytest.mark.parametrize("option", EDITED_ALONE)
+@pytest.mark.parametrize(
+    "round_", [0, *(pytest.param(n, marks=pytest.mark.release) for n in range(1, 8))]
+)
+def test_each_option_is_edited_alone(tmp_path, option, round_):
+    check_seed(tmp_path, 100 * round_ + EDITED_ALONE.index(option), CHOICES, build, edits=option)
 
 
 def reason(text, *options):
@@ -197,7 +242,7 @@ WITHOUT_EFFECT = {
     ),
     **reason(
         "Which topics feed which steps and sinks is drawn in tests/stream/test_edits.py.",
-        "StreamProcessor.source.topics", "Stream.merge.others", "Stream.join.other",
+        "StreamProcessor.source.topics", "Stream.join.other",
         "Stream.sink.target", "Stream.sink.name",
     ),
     **reason(
@@ -236,15 +281,20 @@ def test_every_option_is_drawn_or_has_no_effect_on_state():
     ]
     windows = Tumbling, Hopping, Sliding, Session
     owners = ProcessorOptions, StreamProcessor.source, TableSink, First, Collect, *windows, *methods
-    drawn = (CHOICES | SETTINGS | SINK).keys() - {"kind"}
+    drawn = (CHOICES | SETTINGS | SINK).keys() - {
+        "kind",
+        "output of the branch",
+        "second input of the join",
+    }
     check_options(options_of(*owners), drawn=drawn, without_effect=WITHOUT_EFFECT)
 
 
 @pytest.mark.mistakes
 def test_an_edit_that_is_not_noticed_is_found(tmp_path_factory):
     def run(seed):
-        choices = only_edit(CHOICES, "Stream.map.function")
-        check_seed(tmp_path_factory.mktemp("run"), seed, choices, build)
+        check_seed(
+            tmp_path_factory.mktemp("run"), seed, CHOICES, build, edits="Stream.map.function"
+        )
 
     assert_found(replacing(functions, "differ", lambda *_: False), fails(run), seeds=range(3))
 
@@ -252,8 +302,14 @@ def test_an_edit_that_is_not_noticed_is_found(tmp_path_factory):
 @pytest.mark.mistakes
 def test_a_loss_that_is_not_noticed_is_found(tmp_path_factory):
     def run(seed):
-        choices = only_edit(CHOICES, "Stream.aggregate.name")
-        check_seed(tmp_path_factory.mktemp("run"), seed, choices, build, resets_after_expiry=True)
+        check_seed(
+            tmp_path_factory.mktemp("run"),
+            seed,
+            CHOICES,
+            build,
+            resets_after_expiry=True,
+            edits="Stream.aggregate.name",
+        )
 
     assert_found(
         replacing(table_losses, "incomplete_sinks", lambda *_: {}), fails(run), seeds=range(3)

@@ -7,7 +7,7 @@ import pytest
 from aegis_cluster.stream import StreamProcessor
 from aegis_cluster.stream.deployments import table_losses
 from tests.edits.rollouts import check_options, options_of, seeds
-from tests.edits.streams import STEP, check_seed, only_edit
+from tests.edits.streams import STEP, check_seed
 from tests.planted import assert_found, fails, replacing
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
@@ -55,8 +55,14 @@ def test_every_option_is_drawn_or_has_no_effect_on_state():
 @pytest.mark.mistakes
 def test_a_loss_that_is_not_noticed_is_found(tmp_path_factory):
     def run(seed):
-        choices = only_edit(CHOICES, "StreamProcessor.sql.query")
-        check_seed(tmp_path_factory.mktemp("run"), seed, choices, build, resets_after_expiry=True)
+        check_seed(
+            tmp_path_factory.mktemp("run"),
+            seed,
+            CHOICES,
+            build,
+            resets_after_expiry=True,
+            edits="StreamProcessor.sql.query",
+        )
 
     assert_found(
         replacing(table_losses, "incomplete_sinks", lambda *_: {}), fails(run), seeds=range(3)

@@ -238,7 +238,6 @@ ARGUMENTS: dict[str, list[str]] = {
     "view run": ["views.sql", "--source", "sqlite:shop.db", "--into", "sqlite:report.db"],
     "view verify": ["views.sql", "--source", "sqlite:shop.db"],
     "view wait": ["v"],
-    "stream plan": ["processor:processor"],
     "stream replay": ["processor:processor"],
     "plan": ["processor:processor"],
     "view plan": ["t.sql", "--source", "sqlite:shop.db", "--into", "sqlite:report.db"],

@@ -76,7 +76,7 @@ def test_the_records_of_a_processor_may_have_subclasses():
     app = StreamProcessor(None, "app")
     values = app.source("in").map(VALUES.__getitem__)
     values.to_table().sink("table")
-    values.key_by(lambda _: Mixed.OPEN).window("1m").aggregate(list).sink("lists")
+    values.key_by(lambda _: Mixed.OPEN).window("1m", grace=0).aggregate(list).sink("lists")
     app.source("in").map(Real).aggregate({"sum": Sum(), "max": Max()}).sink("numbers")
     driver = TopologyTestDriver(app)
     for number in range(len(VALUES)):

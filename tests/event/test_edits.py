@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+import re
+from contextlib import nullcontext, suppress
 
 import pytest
 
 from aegis_cluster import sync
-from aegis_cluster.errors import Misuse
-from aegis_cluster.event import AggregateRoot, Event, StateProjection, SubjectKeys
+from aegis_cluster.errors import ConfigError, Misuse
+from aegis_cluster.event import AggregateRoot, Event, Projection, StateProjection, SubjectKeys
 
 
 @pytest.fixture
@@ -17,32 +18,95 @@ def engine(tmp_path):
         yield engine
 
 
-def test_an_edited_projection_follows_on_edit(engine, tmp_path, caplog):
-    def total(factor, on_edit):
-        class Totals(StateProjection):
-            name = "totals"
+def totals(factor, revision=1):
+    class Totals(StateProjection):
+        name = "totals"
 
-            def fold(self, state, event):
-                return (state or 0) + factor * event.data
+        def fold(self, state, event):
+            return (state or 0) + factor * event.data
 
-        with sync.ProjectionRunner(store, Totals(), tmp_path / "t.db", on_edit=on_edit) as runner:
+    Totals.revision = revision
+    return Totals()
+
+
+def test_an_edited_projection_is_rebuilt_but_not_in_turns(engine, tmp_path):
+    def total(projection, **options):
+        with sync.ProjectionRunner(store, projection, tmp_path / "t.db", **options) as runner:
             runner.catch_up()
             return runner.state("a")
 
     store = sync.EventStore(engine, partitions=1)
     store.append("a", Event("Paid", 5))
-    assert total(1, "refuse") == total(1, "warn") == 5
-    assert "other code" not in caplog.text
-    with pytest.raises(Misuse, match="built by other code"):
-        total(2, "refuse")
-    assert total(2, "warn") == total(2, "warn") == 5
-    assert caplog.text.count("built by other code") == 2
-    assert total(2, "rebuild") == total(2, "refuse") == 10
+    assert total(totals(1)) == 5
+    with pytest.raises(Misuse, match="revision = 2"):
+        total(totals(2), on_edit="refuse")
+    assert total(totals(2)) == 10
+    with pytest.raises(Misuse, match="A later version has replaced this one"):
+        total(totals(1))
+    assert total(totals(1, revision=2)) == 5
+    with pytest.raises(ConfigError, match='Leave on_edit="warn" out'):
+        total(totals(1, revision=2), on_edit="warn")
 
 
-def account(factor, on_edit="warn"):
+class InMemory:
+    """A target without tables, for a projection without `drop`."""
+
+    def __init__(self):
+        self.amounts, self.positions = [], {}
+        self.progress = self.positions.get
+
+    def open(self): ...
+
+    def close(self): ...
+
+    def transaction(self):
+        return nullcontext(self.amounts)
+
+    def note_progress(self, name, revision, position):
+        self.positions[name] = revision, position
+
+
+def run_on(store, target, amount, **options):
+    class Amounts(Projection):
+        name = "amounts"
+
+        def apply(self, event, db):
+            db.append(amount(event.data))
+
+    with sync.ProjectionRunner(store, Amounts(), target, **options) as runner:
+        runner.catch_up()
+
+
+def test_an_exemption_of_a_projection_holds_for_one_edit(engine):
+    store, target = sync.EventStore(engine, partitions=1), InMemory()
+    store.append("a", Event("Paid", 5))
+    run_on(store, target, int)
+    with pytest.raises(Misuse, match="needs a method `drop`") as caught:
+        run_on(store, target, abs)
+    (edit,) = re.findall(r"keep='(\w+)'", str(caught.value))
+    store.append("a", Event("Paid", -1))
+    run_on(store, target, abs, keep=edit)
+    with pytest.raises(Misuse, match="were edited"):
+        run_on(store, target, float, keep=edit)
+    assert target.amounts == [5, 1]
+
+
+def test_a_projection_that_has_failed_goes_on_after_its_correction(engine):
+    store, target = sync.EventStore(engine, partitions=1), InMemory()
+    store.append("a", Event("Paid", 5))
+    run_on(store, target, abs)
+    store.append("a", Event("Paid", "7"))
+    with pytest.raises(TypeError):
+        run_on(store, target, abs)
+    run_on(store, target, int)
+    assert target.amounts == [5, 7]
+    with pytest.raises(Misuse, match="were edited"):
+        run_on(store, target, float)
+
+
+def account(factor, keep=()):
     class Account(AggregateRoot):
-        snapshot_on_edit = on_edit
+        keep_snapshots = keep
 
         def __init__(self):
             self.total = 0
@@ -56,16 +120,22 @@ def account(factor, on_edit="warn"):
     return Account
 
 
-def test_a_snapshot_from_before_an_edit_is_ignored_or_gets_a_warning(engine, caplog):
+def test_a_snapshot_from_before_an_edit_is_ignored_or_refused(engine):
     store = sync.EventStore(engine, partitions=1, snapshot_every=1)
     first = account(1)()
     first.record(Event("paid", 5))
     store.save("a", first)
     assert store.load_aggregate("a", account(1)).total == 5
-    assert store.load_aggregate("a", account(2, "rebuild")).total == 10
-    assert "were edited" not in caplog.text
-    assert store.load_aggregate("a", account(2)).total == 5
-    assert "were edited" in caplog.text
+    assert store.load_aggregate("a", account(2)).total == 10
+    first.record(Event("paid", 1))
+    store.save("a", first)
+    store.configure("a", max_count=1)
+    with pytest.raises(Misuse, match="keep_snapshots") as caught:
+        store.load_aggregate("a", account(2))
+    keep = re.findall(r"\['(\w+)'\]", str(caught.value))
+    assert store.load_aggregate("a", account(2, keep)).total == 6
+    with pytest.raises(Misuse, match="keep_snapshots"):
+        store.load_aggregate("a", account(3, keep))
 
 
 @pytest.mark.parametrize("subject", [None, "ann"])

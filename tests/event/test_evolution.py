@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from contextlib import nullcontext
+import re
 
 import pytest
 
@@ -148,10 +148,8 @@ def test_different_keys_of_one_subject_are_not_merged(place, tmp_path):
 # ---- aggregates
 
 
-def account(factor=1, on_edit="warn"):
+def account(factor=1):
     class Account(AggregateRoot):
-        snapshot_on_edit = on_edit
-
         def __init__(self):
             self.balance = 0
 
@@ -224,34 +222,27 @@ def test_the_next_snapshot_after_an_edit_is_computed_from_all_events(store_run, 
     async def work(plain):
         for kind in (account(1), account(1), account(100), account(100)):
             await pay(like(plain, snapshot_every=2), kind, 5)
-        assert "were edited" in caplog.text
-        assert (await like(plain).load_aggregate(account(100, "refuse"), "a")).balance == 2000
+        assert not caplog.text
+        assert (await like(plain).load_aggregate(account(100), "a")).balance == 2000
 
     store_run(work)
 
 
-@pytest.mark.parametrize("on_edit", ["warn", "rebuild"])
-def test_a_snapshot_that_cannot_be_computed_again_keeps_its_warning(store_run, caplog, on_edit):
-    edited = account(100, on_edit)
-
-    async def is_warned(plain):
-        caplog.clear()
-        loaded = await like(plain).load_aggregate(edited, "a")
-        return loaded, bool(caplog.text)
+def test_a_snapshot_that_cannot_be_computed_again_is_refused_until_it_is_replaced(store_run):
+    edited = account(100)
 
     async def work(plain):
         store = like(plain, snapshot_every=2)
-        for kind in (account(1), account(1), edited, edited):
-            await pay(store, kind, 5)
-            await store.configure("a", max_count=2)
-        loaded, has_warning = await is_warned(plain)
-        assert (loaded.balance, has_warning) == (1010, True)
-        with pytest.raises(Misuse, match="increase snapshot_revision"):
-            await store.load_aggregate(account(100, "refuse"), "a")
-        await store.snapshot("a", loaded)
-        assert (await is_warned(plain))[1]
-        await store.snapshot("a", loaded, accept_edit=True)
-        assert not (await is_warned(plain))[1]
+        for _ in range(4):
+            await pay(store, account(1), 5)
+        await store.configure("a", max_count=2)
+        converted = edited()
+        converted.balance, converted.version = 2000, 3
+        for accepts in (False, True):
+            with pytest.raises(Misuse, match="keep_snapshots"):
+                await store.load_aggregate(edited, "a")
+            await store.snapshot("a", converted, accept_edit=accepts)
+        assert (await store.load_aggregate(edited, "a")).balance == 2000
 
     store_run(work)
 
@@ -347,13 +338,12 @@ def test_one_name_does_not_serve_two_selections(store_run, caplog):
             async with store.persistent_subscription("search", "user-*"):
                 polling.cancel()
         assert "has selected" not in caplog.text
-        for on_edit, outcome in (("refuse", "rejected"), ("warn", "kept")):
-            edited = store.persistent_subscription("search", event_types=["Paid"], on_edit=on_edit)
-            plan = await edited.planners()[0].plan(store.engine)
-            (remark,) = (*plan.refusals, *plan.warnings)
-            assert (plan.outcome, "has selected 'user-*'" in remark) == (outcome, True)
-            with pytest.raises(ConfigError) if plan.refusals else nullcontext():
-                async with edited:
-                    assert remark in caplog.text
+        edited = store.persistent_subscription("search", event_types=["Paid"])
+        (refusal,) = (await edited.planners()[0].plan(store.engine)).refusals
+        with pytest.raises(ConfigError, match="has selected 'user-"):
+            await edited.__aenter__()
+        keep = re.search(r"keep='(\w+)'", refusal)[1]
+        async with store.persistent_subscription("search", event_types=["Paid"], keep=keep):
+            pass
 
     store_run(work)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.errors import ConfigError, Misuse, OffsetOutOfRange
+from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.event import (
     Event,
     EventStore,
@@ -140,8 +140,8 @@ def test_a_dead_letter_survives_a_crash_and_has_no_personal_data(store_run, tmp_
     async def work(plain):
         store = like(plain, subject_keys=keys)
         await store.append("a", Event("Paid", {"n": "ann"}, subject="ann"))
+        monkeypatch.setattr(Paid, "apply", lambda _, event, db: int(event.data["n"]))
         with monkeypatch.context() as patch:
-            patch.setattr(Paid, "apply", lambda _, event, db: int(event.data["n"]))
             patch.setattr(dead_letters, "publish", lambda *_: 1 / 0)
             with pytest.raises(ZeroDivisionError):
                 await total(store, path, on_error="dead_letter")
@@ -185,7 +185,6 @@ def test_tables_get_no_event_without_the_upcaster_that_they_began_with(store_run
         await store.append("a", [Event("Paid", {"n": 1}), Event("Tip", {"n": 2})])
         assert await total(store, path) == (102, 4)
         await store.append("a", Event("Tip", {"n": 3}))
-        assert await total(plain, path) == (105, 6)
         await store.append("a", Event("Paid", {"n": 4}))
         with pytest.raises(Misuse, match="with the upcaster of 'Paid', which this store lacks"):
             await total(plain, path)
@@ -202,9 +201,7 @@ def test_tables_get_no_event_without_the_upcaster_that_they_began_with(store_run
         ({"Paid": in_cents, "Tip": in_cents}, "without the upcaster of 'Tip'"),
     ],
 )
-def test_other_upcasters_are_reported_and_can_be_taken_back(
-    store_run, tmp_path, caplog, upcasters, why
-):
+def test_other_upcasters_are_refused_on_request(store_run, tmp_path, caplog, upcasters, why):
     path = tmp_path / "views.db"
 
     async def work(plain):
@@ -214,9 +211,7 @@ def test_other_upcasters_are_reported_and_can_be_taken_back(
         await total(like(plain, upcasters={"Paid": in_cents, "Refund": in_dimes}), path)
         assert "were built" not in caplog.text
         with pytest.raises(Misuse, match=why):
-            await total(new, path, strict_upcasters=True)
-        assert await total(new, path) == (102, 4)
-        assert why in caplog.text
+            await total(new, path, on_edit="refuse")
         await old.append("a", Event("Tip", {"n": 3}))
         assert await total(old, path) == (105, 6)
 
@@ -230,7 +225,7 @@ def test_a_store_of_another_topic_adds_nothing(store_run, tmp_path):
             for _ in range(count):
                 await each.append("a", Event("Paid", {"n": 1}))
         await total(store, tmp_path / "views.db")
-        with pytest.raises(OffsetOutOfRange):
+        with pytest.raises(Misuse, match="this store reads other"):
             await total(other, tmp_path / "views.db")
 
     store_run(work)
@@ -308,15 +303,15 @@ def test_the_command_uses_the_applications_store_or_refuses(tmp_path):
     assert (done.returncode, "DROP VIEW" in done.stderr) == (1, True), done.stderr
 
 
-def test_an_edited_constant_is_reported_and_stops_no_runner(store_run, tmp_path, caplog):
+def test_an_edited_constant_of_an_upcaster_rebuilds_the_tables(store_run, tmp_path):
     def scaled(plain, factor):
         upcasters = {"Paid": lambda event: Event("Cents", {"n": event.data["n"] * factor})}
         return like(plain, upcasters=upcasters)
 
     async def work(plain):
-        for factor, is_reported in (10, False), (10, False), (100, True):
+        for count, factor in enumerate((10, 10, 100), 1):
             await plain.append("a", Event("Paid", {"n": 1}))
-            await total(scaled(plain, factor), tmp_path / "views.db", strict_upcasters=True)
-            assert ("with other constants or helpers of the upcaster" in caplog.text) == is_reported
+            found = await total(scaled(plain, factor), tmp_path / "views.db")
+            assert found == (count * factor, 2 * count)
 
     store_run(work)

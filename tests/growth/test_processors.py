@@ -132,7 +132,7 @@ def pair(left: Any, right: Any) -> list[Any]:
 
 def join_streams(stream: Any) -> Any:
     left, right = sides(stream)
-    return left.join(right, pair, within=13 * SECOND, how="outer")
+    return left.join(right, pair, within=13 * SECOND, how="outer", grace=0)
 
 
 def look_up(stream: Any) -> Any:
@@ -159,10 +159,10 @@ STEPS: dict[str, Callable[[Any], Any]] = {
     "total": total,
     "expiring total": lambda stream: stream.aggregate(Sum("n"), ttl=13 * SECOND),
     "table": lambda stream: stream.to_table(ttl=11 * SECOND).changes,
-    "tumbling": lambda stream: stream.window(25 * SECOND).aggregate(Sum("n")),
-    "values": lambda stream: stream.window(25 * SECOND).aggregate(numbers),
-    "sliding": lambda stream: stream.window(Sliding(25 * SECOND)).aggregate(numbers),
-    "sessions": lambda stream: stream.window(Session(13 * SECOND)).aggregate(numbers),
+    "tumbling": lambda stream: stream.window(25 * SECOND, grace=0).aggregate(Sum("n")),
+    "values": lambda stream: stream.window(25 * SECOND, grace=0).aggregate(numbers),
+    "sliding": lambda stream: stream.window(Sliding(25 * SECOND), grace=0).aggregate(numbers),
+    "sessions": lambda stream: stream.window(Session(13 * SECOND), grace=0).aggregate(numbers),
     "timers": lambda stream: stream.process(remind, on_timer=reminded),
     "stream join": join_streams,
     "lookup": look_up,
@@ -170,10 +170,10 @@ STEPS: dict[str, Callable[[Any], Any]] = {
     "table join": join_tables,
     "rekeyed": lambda stream: total(stream.key_by(lambda r: r.key, with_record=True)),
     "two stages": lambda stream: (
-        stream.window(5 * SECOND)
+        stream.window(5 * SECOND, grace=0)
         .aggregate(Count())
         .key_by(lambda _: "all")
-        .window(20 * SECOND)
+        .window(20 * SECOND, grace=0)
         .aggregate(Sum())
     ),
 }
@@ -244,7 +244,7 @@ def test_a_window_that_moves_to_a_faster_partition_is_not_late(
 
 def test_later_steps_wait_for_the_task_of_an_added_partition(place: Place, tmp_path: Path) -> None:
     def steps(stream: Any) -> Any:
-        return stream.key_by(lambda _: "all").window(10 * SECOND).aggregate(Count())
+        return stream.key_by(lambda _: "all").window(10 * SECOND, grace=0).aggregate(Count())
 
     async def work(engine: StreamingEngine) -> None:
         shop = await Shop(engine, tmp_path).create()
@@ -344,7 +344,7 @@ def test_the_next_version_goes_on_after_a_crash_in_any_step(
     """It has another grace, so exports have to be migrated, and another step to backfill."""
 
     def first(stream: Any) -> Any:
-        return stream.window(25 * SECOND).aggregate(numbers, name="windows")
+        return stream.window(25 * SECOND, grace=0).aggregate(numbers, name="windows")
 
     def second(stream: Any) -> Any:
         stream.aggregate(Count(), name="count").sink(lambda _: None, name="nowhere")

@@ -5,6 +5,32 @@ step in the changelog.
 """
 
 BREAKS = (
+    # Streams, edits and plans
+    "aegis stream plan",
+    "stream plan ",
+    "aegis event project --on-edit",
+    "aegis event project: --on-edit",
+    "aegis_cluster.event.AggregateRoot.snapshot_on_edit",
+    "aegis_cluster.event.EventConsumer: arguments by place",
+    "aegis_cluster.event.EventConsumer on_edit",
+    "aegis_cluster.cdc.CDCConfig on_edit",
+    *(
+        f"aegis_cluster.{module}.{finding}"
+        for module in ("event", "sync")
+        for finding in (
+            "EventStore.persistent_subscription on_edit",
+            "ProjectionRunner on_edit",
+            "ProjectionRunner strict_upcasters",
+            "ProjectionRunner: strict_upcasters",
+        )
+    ),
+    "aegis_cluster.stream.ProcessorSettings on_edit",
+    "aegis_cluster.stream.settings.ProcessorSettings on_edit",
+    "aegis_cluster.stream.Stream.join grace",
+    "aegis_cluster.stream.Stream.window grace",
+    "aegis_cluster.stream.Stream.key_by equal_numbers",
+    "aegis_cluster.stream.Stream.key_by: equal_numbers",
+    "aegis_cluster.stream.WindowedStream: ",
     # Older releases
     "aegis subscription",
     "subscription ",

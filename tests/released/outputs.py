@@ -232,9 +232,7 @@ cdc remove-mirror sqlite:copy.db --feed shop --yes --json
 cdc remove shop.toml --dry-run --json
 """
 AFTER_THE_PROGRAM = """
-stream plan totals:app --json
 stream run totals:app --until-end
-stream plan totals:app --json --timeout 30s
 explain processor totals --watch 10ms --json
 stream reset totals --dry-run --json
 stream reset totals --yes --json

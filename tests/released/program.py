@@ -234,7 +234,7 @@ def processor(engine: StreamingEngine, folder: Path) -> StreamProcessor:
     app = StreamProcessor(engine, application_id="shop", state_dir=folder / "state")
     sales = app.source("sales")
     sales.key_by(lambda sale: sale["article"]).aggregate(Count()).sink("counts")
-    sales.window(timedelta(minutes=1)).aggregate(Sum("price")).sink("sums")
+    sales.window(timedelta(minutes=1), grace=0).aggregate(Sum("price")).sink("sums")
     return app
 
 

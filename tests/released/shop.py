@@ -135,9 +135,11 @@ def processor(engine: StreamingEngine, folder: Path) -> StreamProcessor:
     """Its state has a table, models that wait for a partner, and an open session."""
     app = StreamProcessor(engine, "billing", state_dir=folder / "billing")
     carts = app.source("carts", type=Cart)
-    paid = carts.join(app.source("receipts"), lambda cart, how: f"{cart!r} {how}", within="1h")
+    paid = carts.join(
+        app.source("receipts"), lambda cart, how: f"{cart!r} {how}", within="1h", grace=0
+    )
     paid.join(app.table("customers"), lambda text, name: f"{name}: {text}").sink("invoices")
-    carts.window(Session("10m")).aggregate(Sum("total")).map(str).sink("visits")
+    carts.window(Session("10m"), grace=0).aggregate(Sum("total")).map(str).sink("visits")
     return app
 
 

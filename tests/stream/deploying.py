@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from ast import literal_eval
 from contextlib import contextmanager
 
 import pytest
@@ -93,8 +94,12 @@ async def processed(engine, app):
 
 
 def advised(error):
-    """Return the settings that an error asks for."""
-    return {key: re.findall(rf"{key}=\['(.+?)'\]", error) for key in ("drop", "partial")}
+    """Return the exemptions that an error asks for."""
+    found = {"drop": {}, "partial": {}, "keep": {}}
+    for key, text in re.findall(r"(drop|partial|keep)=(\[.*?\]|\{.*?\})(?! instead)", error):
+        names = literal_eval(text)
+        found[key] |= names if isinstance(names, dict) else dict.fromkeys(names, "")
+    return found
 
 
 @contextmanager

@@ -77,20 +77,20 @@ class Trial:
 
     def deploy(self, program):
         """Follow the advice of each refusal until the program starts. Returns the plan's steps."""
-        settings = {"drop": [], "partial": []}
-        for _ in range(5):
+        settings = {"drop": {}, "partial": {}, "keep": {}, "on_edit": "refuse"}
+        for _ in range(7):
             app = built(self.shop, program, settings)
             planned = self.shop.plan(app)
             if not planned.refusals:
                 return app, {step.name: step for step in planned.steps}
-            error = self.shop.refusal(app, "does not fit its state")
-            if self.rng.random() < self.resets:
+            error = self.shop.refusal(app, "does not fit its state|computed by other code")
+            if self.rng.random() < self.resets and "aegis stream reset" in error:
                 self.shop.follow(error)
                 self.state, self.partial, self.fresh = {}, set(), self.records
                 self.program, self.read, self.used = [], set(), set()
                 continue
             for key, names in advised(error).items():
-                settings[key] += names
+                settings[key] |= names
             self.rename(program, [s.name for s in planned.steps if s.action == "rejected"])
         raise TimeoutError(f"The advice does not help: {error}")
 

@@ -26,7 +26,7 @@ NOW = 1_798_000_020
 
 
 def windowed(kind: Any) -> Callable[[Stream, Stream], Stream]:
-    return lambda stream, _: stream.window(kind).aggregate(Count())
+    return lambda stream, _: stream.window(kind, grace=0).aggregate(Count())
 
 
 SHAPES: dict[str, Callable[[Stream, Stream], Stream]] = {
@@ -34,7 +34,7 @@ SHAPES: dict[str, Callable[[Stream, Stream], Stream]] = {
     "sliding": windowed(Sliding(MINUTE)),
     "session": windowed(Session(MINUTE / 12)),
     "repartition": lambda stream, _: windowed(MINUTE)(stream.key_by(lambda _: "k"), stream),
-    "streams": lambda stream, other: stream.join(other, lambda a, _: a, within=MINUTE),
+    "streams": lambda stream, other: stream.join(other, lambda a, _: a, within=MINUTE, grace=0),
     "table": lambda stream, other: stream.join(other.to_table(), lambda a, _: a),
     "ttl": lambda stream, other: stream.join(other.to_table(ttl=MINUTE), lambda a, _: a),
     "ttl of aggregates": lambda stream, _: stream.aggregate(Count(), ttl=MINUTE),
@@ -78,7 +78,7 @@ def test_max_ahead_can_be_changed_or_turned_off() -> None:
 @pytest.mark.parametrize("crash", [False, True])
 def test_a_record_from_tomorrow_is_in_its_own_window(crash: bool) -> None:
     app = StreamProcessor(None, "app")
-    app.source("in").window(MINUTE).aggregate(list).sink("out")
+    app.source("in").window(MINUTE, grace=0).aggregate(list).sink("out")
     driver = TopologyTestDriver(app)
     for value, time in (("early", NOW + DAY), ("now", NOW), ("now", NOW + 60)):
         driver.pipe("in", value, key="k", timestamp=time, now=NOW)
@@ -131,7 +131,7 @@ def test_a_cluster_clock_that_goes_back_reopens_no_window(keyed: bool, crash: bo
     app = StreamProcessor(None, "app")
     source = app.source("in")
     source = source.key_by(lambda _: "k") if keyed else source
-    source.window(MINUTE).aggregate(list).sink("out")
+    source.window(MINUTE, grace=0).aggregate(list).sink("out")
     driver = TopologyTestDriver(app)
     for second in (0, 30, 60):
         driver.pipe("in", second, key="k", timestamp=NOW + second, now=NOW + second)
@@ -148,7 +148,7 @@ def test_a_cluster_clock_that_goes_back_reopens_no_window(keyed: bool, crash: bo
 def test_an_idle_partition_keeps_its_event_time_when_an_older_record_arrives() -> None:
     """A partition was idle for days, and then a leader with a slow clock stores its next record."""
     app = StreamProcessor(None, "app")
-    app.source("in").window(MINUTE).aggregate(list).sink("out")
+    app.source("in").window(MINUTE, grace=0).aggregate(list).sink("out")
     driver = TopologyTestDriver(app)
     driver.pipe("in", "first", key="k", timestamp=NOW, now=NOW)
     driver.advance(NOW + 3 * DAY)
@@ -162,7 +162,7 @@ def test_an_idle_partition_keeps_its_event_time_when_an_older_record_arrives() -
 def test_processing_time_recovers_after_a_fast_clock() -> None:
     app = StreamProcessor(None, "app")
     source = app.source("in", timestamp=PROCESSING_TIME)
-    source.key_by(lambda _: "k").window(MINUTE).aggregate(list).sink("out")
+    source.key_by(lambda _: "k").window(MINUTE, grace=0).aggregate(list).sink("out")
     driver = TopologyTestDriver(app)
     for clock in (NOW + DAY, NOW, NOW + 30, NOW + 60):  # the driver takes timestamps as the clock
         driver.pipe("in", clock - NOW, timestamp=clock, now=NOW)
@@ -180,7 +180,6 @@ def test_warnings_about_late_and_future_records_are_rate_limited(
             dropped=Counter({"window-1": late}),
             ahead=Counter({"in/0": ahead}),
             counts=Counter(),
-            whole_number_key_types=set(),
         )
         notices.add(cycle)
         notices.log_due(now)
@@ -201,7 +200,7 @@ def test_warnings_about_late_and_future_records_are_rate_limited(
 def test_late_records_count_as_dropped_only_without_a_late_stream(is_taken: bool) -> None:
     app = StreamProcessor(None, "app")
     late = (lambda stream: stream.sink("late")) if is_taken else None
-    app.source("in").window(MINUTE).aggregate(Count(), late=late).sink("out")
+    app.source("in").window(MINUTE, grace=0).aggregate(Count(), late=late).sink("out")
     task = TopologyTestDriver(app)._tasks["in", 0]
     node = app.topology.nodes[1]
     task.context.count_late(node, 2)

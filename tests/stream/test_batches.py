@@ -187,7 +187,7 @@ def test_batches_give_what_single_records_give(first_seed, monkeypatch):
 @pytest.mark.parametrize(("keys", "absorbed"), [(3, 97), (100, 0)])
 def test_a_sum_decodes_its_fields_and_takes_up_each_state_once(keys, absorbed):
     app = StreamProcessor(None, "app")
-    app.source("in", timestamp="at").window("1m").aggregate(Sum("n")).sink("out")
+    app.source("in", timestamp="at").window("1m", grace=0).aggregate(Sum("n")).sink("out")
     task, stored = Task(app.topology, "in", 0, MemoryStore()), encode_payload(Sale(1, 0.5, "x"))
     columns = RecordColumns.of([Record(at, 0, b"%d" % (at % keys), *stored) for at in range(100)])
     fields = needed_fields(app.topology)["in"]
@@ -201,7 +201,7 @@ def test_a_sum_decodes_its_fields_and_takes_up_each_state_once(keys, absorbed):
 def test_memory_does_not_grow_with_records_times_windows(before, monkeypatch):
     monkeypatch.setattr(window_steps, "STREAM_BATCH_TERMS_MAX", 20_000)
     app = StreamProcessor(None, "app")
-    app.source("in").window(Hopping("200s", "1s")).aggregate(Count()).sink("out")
+    app.source("in").window(Hopping("200s", "1s"), grace=0).aggregate(Count()).sink("out")
     task = Task(app.topology, "in", 0, MemoryStore())
     columns = RecordColumns.of([Record(at, 10**9, b"a", b"", []) for at in range(1_000)])
     block = message_batch.Block(task.source, columns)

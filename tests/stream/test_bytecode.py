@@ -101,11 +101,11 @@ def test_a_function_is_pure_only_if_it_can_change_nothing(function, pure):
         (lambda s: s.filter(lambda v: v["a"]).map(lambda v: v["b"]).sink("out"), {"a", "b"}),
         (lambda s: s.map(lambda k, v: k + v["b"], with_key=True).sink("out"), {"b"}),
         (lambda s: s.flat_map(lambda v: v["lines"]).sink("out"), {"lines"}),
-        (lambda s: s.window("1m").aggregate(Sum(lambda v: v["n"])).sink("out"), {"n"}),
+        (lambda s: s.window("1m", grace=0).aggregate(Sum(lambda v: v["n"])).sink("out"), {"n"}),
         (lambda s: s.filter(lambda v: v["a"]).sink("out"), None),
         (lambda s: s.map(lambda r: 1, with_record=True).sink("out"), None),
         # A later version of the program may need more of what a repartition topic has.
-        (lambda s: s.key_by("a").window("1m").aggregate(Sum("n")).sink("out"), None),
+        (lambda s: s.key_by("a").window("1m", grace=0).aggregate(Sum("n")).sink("out"), None),
     ],
 )
 def test_a_source_decodes_the_fields_that_its_functions_see(build, fields):

@@ -50,7 +50,9 @@ def test_daily_windows_are_the_days_of_the_time_zone(zone: str) -> None:
 @pytest.mark.parametrize("aggregate", [Count(), len])
 def test_a_day_with_a_clock_change_has_all_its_records(aggregate: Any) -> None:
     app = StreamProcessor(None, "app")
-    days = app.source("in").window(Tumbling(DAY, zone="Europe/Berlin")).aggregate(aggregate)
+    days = (
+        app.source("in").window(Tumbling(DAY, zone="Europe/Berlin"), grace=0).aggregate(aggregate)
+    )
     days.sink("out")
     driver = TopologyTestDriver(app)
     for begin in (datetime(2026, 3, 27, 23, tzinfo=UTC), datetime(2026, 10, 23, 22, tzinfo=UTC)):

@@ -8,6 +8,7 @@ import pytest
 
 from aegis_cluster.cli import loading
 from aegis_cluster.client.message import from_ms
+from aegis_cluster.errors import TopologyChanged
 from aegis_cluster.stream import Count, Sum
 from aegis_cluster.stream.runtime import notices
 from tests.stream.deploying import opened_shop
@@ -111,3 +112,13 @@ def test_a_shared_topic_has_the_letters_of_several_applications(shop, replay):
         shop.process(totals(shop, name=name, dead_letter="dead"))
     assert replay(totals(shop, as_number, dead_letter="dead"))["replayed"] == 1
     assert replay(totals(shop, as_number, name="other", dead_letter="dead"))["replayed"] == 1
+
+
+def test_a_replay_excuses_no_edit_of_a_step_without_dead_letters(shop, replay):
+    def version(prepare, by):
+        orders = shop.app(on_error="dead_letter").source("orders").map(prepare)
+        return orders.aggregate(Sum(by), name="sum").sink("out")
+
+    shop.process(version(dict, "total"))
+    with pytest.raises(TopologyChanged, match="computed by other code"):
+        replay(version(lambda order: order | {"total": 100}, as_number))

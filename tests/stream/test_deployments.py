@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 from functools import partial
 
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.cli import loading
-from aegis_cluster.cli.app import run
 from aegis_cluster.errors import ConfigError, ProcessingFailed
 from aegis_cluster.stream import (
     PROCESSING_TIME,
@@ -109,7 +106,7 @@ def test_a_dropped_step_that_comes_back_has_none_of_its_old_state(shop, rekeyed)
 
 def test_steps_without_names_are_not_taken_for_each_other(shop):
     def version(*steps):
-        app = shop.app()
+        app = shop.app(on_edit="refuse")
         for key, name in steps:
             app.source("orders").key_by(lambda _, key=key: key).aggregate(Count(), name=name)
         return app
@@ -122,13 +119,20 @@ def test_steps_without_names_are_not_taken_for_each_other(shop):
 
 
 def test_another_field_is_refused_unless_a_function_reads_it(shop):
-    def version(field):
-        return shop.app().source("orders").aggregate({"sum": Sum(field)}, name="a").sink("out")
+    def version(field, **settings):
+        return (
+            shop.app(**settings)
+            .source("orders")
+            .aggregate({"sum": Sum(field)}, name="a")
+            .sink("out")
+        )
 
     shop.process(version("total"))
     shop.run(shop.engine.publish("orders", {"amount": 1}, key="ann"))
     shop.refusal(version("amount"), "was the field 'total'.* with a function")
-    assert shop.process(version(lambda order: order["amount"])) == {"a": {"ann": {"sum": 301}}}
+    assert shop.process(version(lambda order: order["amount"], keep=["a"])) == {
+        "a": {"ann": {"sum": 301}}
+    }
 
 
 def test_a_fill_over_expired_records_has_to_be_asked_for(shop):
@@ -146,9 +150,11 @@ def test_windows_in_processing_time_are_not_filled(shop):
         return shop.app(**settings).source("orders", PROCESSING_TIME)
 
     shop.process(version().sink("out"))
-    error = shop.refusal(version().window("10ms").aggregate(len).sink("more"), "processing time")
+    error = shop.refusal(
+        version().window("10ms", grace=0).aggregate(len).sink("more"), "processing time"
+    )
     shop.order(1)
-    shop.process(version(**advised(error)).window("10ms").aggregate(len).sink("more"))
+    shop.process(version(**advised(error)).window("10ms", grace=0).aggregate(len).sink("more"))
     assert shop.payloads("more") == [1]
 
 
@@ -235,22 +241,6 @@ def test_records_in_a_repartition_topic_are_not_left_behind(shop):
     shop.process(first(dict).sink("out"))
     shop.process(second)
     assert len(shop.payloads("out")) == 2
-
-
-def test_the_exit_code_of_plan_says_whether_a_start_would_be_refused(shop, monkeypatch, capsys):
-    def plan(app, *options):
-        monkeypatch.setattr(loading, "load_variable", lambda *_, **__: app)
-        code = run(["stream", "plan", "shop:app", "--bootstrap", shop.bootstrap, *options])
-        return code, capsys.readouterr().out
-
-    monkeypatch.setattr(asyncio, "run", shop.run)
-    shop.process(shop.totals())
-    code, text = plan(with_counts(shop.totals()))
-    assert code == 0
-    assert re.search(r"totals +kept.*counts +filled.*app would start", text, re.DOTALL)
-    code, text = plan(with_counts(shop.app()), "--json")
-    assert code == 3
-    assert [step["action"] for step in json.loads(text)["steps"]] == ["dropped", "filled"]
 
 
 def test_an_older_revision_does_not_undo_a_newer_one(shop):

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import re
 import sqlite3
+from ast import literal_eval
 from contextlib import closing, suppress
+from functools import partial
 
 import pytest
 
 from aegis_cluster import StreamingEngine
 from aegis_cluster.errors import ConfigError, ProcessingFailed, TopologyChanged
-from aegis_cluster.stream import Avg, Count, Max, Session, Sum, TableSink
+from aegis_cluster.stream import Avg, Count, Max, Session, Sum, TableSink, skip_failure
 from aegis_cluster.stream.runtime import converted_rows, membership, shared_time
-from tests.stream.deploying import opened_shop
+from tests.stream.deploying import advised, opened_shop
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 both_layouts = pytest.mark.parametrize("rekeyed", [True, False])
@@ -54,33 +58,110 @@ def planned(shop, app):
 
 @both_layouts
 @pytest.mark.parametrize("how", [{"revision": 1}, {"on_edit": "rebuild"}])
-def test_an_edit_is_reported_until_the_state_is_computed_again(shop, rekeyed, how):
-    total(shop, euros, rekeyed=rekeyed)
+def test_an_edit_whose_results_would_be_sent_twice_is_refused(shop, rekeyed, how):
     shop.order(10)
-    shop.refusal(totals(shop, cents, rekeyed=rekeyed, on_edit="refuse"), "function of sum")
-    assert total(shop, cents, rekeyed=rekeyed) == 1010
-    assert "function of sum" in planned(shop, totals(shop, cents, rekeyed=rekeyed)).warnings[0]
+    total(shop, euros, rekeyed=rekeyed)
+    shop.refusal(totals(shop, cents, rekeyed=rekeyed), "topic out would get its results twice")
     plan = planned(shop, totals(shop, cents, rekeyed=rekeyed, **how))
     assert (plan.outcome, plan.reread, plan.warnings) == ("recomputed", 2, ())
     assert total(shop, cents, rekeyed=rekeyed, **how) == 2000
     assert planned(shop, totals(shop, cents, rekeyed=rekeyed, **how)).outcome == "kept"
 
 
-def test_a_revision_alone_and_steps_without_effect_keep_the_state(shop):
+def test_steps_without_effect_keep_the_state(shop):
     total(shop, euros)
-    app = shop.app(revision=1, on_edit="refuse")
+    app = shop.app()
     orders = app.source("orders").peek(repr).map(euros, name="euros")
     orders.aggregate(Sum(), name="sum").map(str).sink("out")
     plan = planned(shop, app)
     assert (plan.outcome, plan.warnings) == ("kept", ())
 
 
-def test_state_that_cannot_be_computed_again_may_be_kept(shop):
+@pytest.mark.parametrize("is_printed", [True, False])
+def test_an_exemption_holds_for_one_edit(shop, is_printed):
     total(shop, euros)
     shop.expire("orders")
-    shop.refusal(totals(shop, cents, revision=1), r"keep=\['sum'\]")
-    assert total(shop, cents, revision=1, keep=["sum"]) == 10
-    assert not planned(shop, totals(shop, cents, revision=2)).warnings
+    keep = literal_eval(
+        re.findall("keep=({.*?})", shop.refusal(totals(shop, cents, revision=1), "deleted"))[0]
+    )
+    keep = keep if is_printed else ["sum"]
+    for _ in range(2):
+        assert total(shop, cents, revision=1, keep=keep) == 10
+    shop.refusal(totals(shop, cents, revision=2, keep=keep), "are deleted")
+    error = shop.refusal(totals(shop, len, revision=1, keep=keep), "computed by other code")
+    assert total(shop, len, revision=1, keep=advised(error)["keep"]) == 10
+
+
+def test_a_higher_revision_computes_what_no_fingerprint_shows(shop, monkeypatch):
+    def by_rate(order):
+        return order["total"] * int(os.environ["RATE"])
+
+    for revision, rate in enumerate((1, 100)):
+        monkeypatch.setenv("RATE", str(rate))
+        assert total(shop, by_rate, revision=revision) == 10 * rate
+
+
+def reported(shop, unit, sink=None, **settings):
+    sums = shop.app(**settings).source("orders").aggregate(Sum(unit), name="sum")
+    return sums.sink(sink or TableSink(str(shop.directory / "report.db"), "sums"))
+
+
+@pytest.mark.parametrize("sink", [None, "last"])
+def test_an_edit_is_computed_again_where_results_are_replaced_but_not_in_turns(shop, sink):
+    shop.run(shop.engine.create_topic("last", cleanup="compact"))
+    shop.process(reported(shop, euros, sink))
+    shop.refusal(reported(shop, cents, sink, on_edit="refuse"), "revision=1")
+    assert shop.process(reported(shop, cents, sink)) == {"sum": {"ann": 1000}}
+    shop.refusal(reported(shop, euros, sink), "has replaced this version")
+    assert shop.process(reported(shop, euros, sink, revision=1)) == {"sum": {"ann": 10}}
+
+
+def test_an_edit_is_not_computed_again_from_a_compacted_topic(shop):
+    shop.process(reported(shop, euros))
+    shop.aegis("topic alter orders --cleanup compact")
+    shop.refusal(reported(shop, cents), "compaction thins orders out")
+
+
+@both_layouts
+def test_only_the_step_that_has_failed_is_corrected_without_an_exemption(shop, rekeyed):
+    def version(unit, amount):
+        orders = shop.app().source("orders").map(unit)
+        orders = orders.key_by(lambda _: "ann") if rekeyed else orders
+        return orders.aggregate(Sum(amount), name="sum").sink("out")
+
+    shop.process(version(euros, abs))
+    shop.order("5")
+    for _ in range(2):
+        with pytest.raises(ProcessingFailed):
+            shop.process(version(euros, abs))
+    shop.refusal(version(cents, int), "computed by other code")
+    assert shop.process(version(euros, int)) == {"sum": {"ann": 15}}
+    shop.refusal(version(euros, float), "computed by other code")
+
+
+def test_a_failure_that_has_passed_excuses_no_edit(shop, monkeypatch):
+    def by_rate(order):
+        return order["total"] * int(os.environ["RATE"])
+
+    with pytest.raises(ProcessingFailed):
+        total(shop, by_rate)
+    monkeypatch.setenv("RATE", "1")
+    assert total(shop, by_rate) == 10
+    shop.refusal(totals(shop, cents), "computed by other code")
+
+
+def test_an_edit_after_which_the_record_still_fails_is_no_correction(shop):
+    def version(amount):
+        return shop.app().source("orders").aggregate(Sum(amount), name="sum").sink("out")
+
+    shop.process(version(euros))
+    shop.order("n/a")
+    for amount in (euros, cents):
+        with pytest.raises(ProcessingFailed) as caught:
+            shop.process(version(amount))
+    shop.run(skip_failure(shop.engine, "app", caught.value.details["skip"]))
+    shop.refusal(version(cents), "computed by other code")
+    assert shop.process(version(euros)) == {"sum": {"ann": 10}}
 
 
 def test_a_saved_definition_is_compared_without_a_cluster(shop):
@@ -91,7 +172,7 @@ def test_a_saved_definition_is_compared_without_a_cluster(shop):
 
     assert compared(euros).changes == compared(euros).warnings == ()
     assert compared(cents).changes == ("a step before sum is edited",)
-    assert compared(cents, on_edit="refuse").outcome == "rejected"
+    assert compared(cents).outcome == "rejected"
     assert compared(cents, revision=1).outcome == "recomputed"
     assert compared(cents, convert=hundredfold).outcome == "migrated"
 
@@ -209,15 +290,14 @@ def test_a_conversion_writes_the_rows_of_tables_again(shop, rekeyed, monkeypatch
     assert shop.payloads("out") == [10, 2, 2, 1100]
 
 
-def test_rows_that_a_conversion_cannot_write_again_are_announced(shop):
+def test_rows_that_a_conversion_cannot_write_again_are_refused(shop):
     def version(unit, convert):
         hours = shop.app().source("orders").map(unit).window("1h", 0)
         return hours.aggregate(Sum(), name="sum", convert=convert).sink(TableSink(file, "hours"))
 
     file = str(shop.directory / "report.db")
     shop.process(version(euros, None))
-    (warning,) = planned(shop, version(cents, hundredfold)).warnings
-    assert "cannot give the rows of sink.hours again" in warning
+    shop.refusal(version(cents, hundredfold), "cannot give the rows of sink.hours again")
 
 
 def test_a_run_ends_after_a_conversion_before_a_live_table(shop):
@@ -248,8 +328,8 @@ def test_a_wrong_converter_is_refused(shop, wrong):
 
 @pytest.mark.parametrize("is_old", [True, False])
 def test_a_field_is_added_beside_the_others(shop, is_old):
-    def version(fields):
-        orders = shop.app().source("orders")
+    def version(fields, **settings):
+        orders = shop.app(**settings).source("orders")
         orders.window("1h", 0).aggregate(fields, name="hours").sink("more")
         return orders.aggregate(fields, name="all").sink("out")
 
@@ -258,10 +338,12 @@ def test_a_field_is_added_beside_the_others(shop, is_old):
     if is_old:
         shop.forget_topology()
     shop.order(5, second=2)
-    app = version({"n": Count(), "sum": Sum("total")})
+    fields = {"n": Count(), "sum": Sum("total")}
+    error = shop.refusal(version(fields), "To let the new fields count from now on")
+    app = version(fields, partial=literal_eval(re.search(r"partial=(.*?)\. ", error)[1]))
     plan = planned(shop, app)
-    assert (plan.outcome, plan.reread) == ("migrated", 0)
-    assert "new field 'n' counts only the records from now on" in plan.warnings[0]
+    assert plan.reread == 0
+    assert "'n' counts only the records from now on" in plan.losses[0]
     shop.run(shop.start(app).finish())
     assert shop.payloads("out")[-1] == shop.payloads("more")[-1] == {"n": 1, "sum": 15}
 
@@ -303,9 +385,9 @@ def test_an_edited_step_gets_the_records_that_wait_again(tmp_path, has_state):
             shop.order(1)
             shop.process(mended(shop, lambda orders: orders.map(dict)))
         shop.order("5")
-        with pytest.raises(ProcessingFailed, match="raise the processor's revision"):
+        with pytest.raises(ProcessingFailed, match="Correct the step"):
             shop.process(mended(shop, lambda orders: orders.map(dict)))
-        app = mended(shop, lambda orders: orders.map(as_number), revision=int(has_state))
+        app = mended(shop, lambda orders: orders.map(as_number), revision=1)
         assert shop.process(app) == {"sum": {"ann": 5 + has_state}}
 
 
@@ -338,13 +420,13 @@ def leave_waiting(shop, price=as_it_is):
     shop.expire("orders")
     shop.order("5", 1)
     with pytest.raises(ProcessingFailed):
-        shop.process(priced(shop, price))
+        shop.process(priced(shop, price, keep=["sum"] * (price is not as_it_is)))
 
 
 @pytest.mark.parametrize(("convert", "expected"), [(None, 610), (hundredfold, 1600)])
 def test_waiting_records_are_made_again_for_kept_state(shop, convert, expected):
     leave_waiting(shop)
-    app = priced(shop, in_cents, convert=convert)
+    app = priced(shop, in_cents, convert=convert, keep=["sum"])
     assert not any("wait" in warning for warning in planned(shop, app).warnings)
     assert shop.process(app) == {"sum": {"ann": expected}}
     assert shop.payloads("out") == [10, expected - 100, expected]
@@ -353,7 +435,9 @@ def test_waiting_records_are_made_again_for_kept_state(shop, convert, expected):
 @pytest.mark.parametrize("before", [1, 2, 3])
 def test_a_message_counts_once_however_many_records_it_had(shop, before):
     leave_waiting(shop, lambda order: [order] * before)
-    assert shop.process(priced(shop, lambda order: in_cents(order) * 2)) == {"sum": {"ann": 1210}}
+    twice = partial(priced, shop, lambda order: in_cents(order) * 2)
+    keep = advised(shop.refusal(twice(), "other code"))["keep"]
+    assert shop.process(twice(keep=keep)) == {"sum": {"ann": 1210}}
 
 
 def test_a_record_that_is_made_again_goes_to_its_new_key(tmp_path):
@@ -364,12 +448,19 @@ def test_a_record_that_is_made_again_goes_to_its_new_key(tmp_path):
         def shared(order):
             return [{"customer": name, "total": int(order["total"])} for name in "abcdef"]
 
-        assert shop.process(priced(shop, shared))["sum"] == {"ann": 10} | dict.fromkeys("abcdef", 6)
+        assert shop.process(priced(shop, shared, keep=["sum"]))["sum"] == {
+            "ann": 10
+        } | dict.fromkeys("abcdef", 6)
 
 
 def test_a_record_that_fails_when_it_is_made_again_gets_a_dead_letter(shop):
     leave_waiting(shop)
-    app = priced(shop, lambda order: [order] if order["total"] > 0 else [], on_error="dead_letter")
+    app = priced(
+        shop,
+        lambda order: [order] if order["total"] > 0 else [],
+        on_error="dead_letter",
+        keep=["sum"],
+    )
     assert shop.process(app) == {"sum": {"ann": 11}}
     assert shop.payloads("app.dead") == [{"customer": "ann", "total": "5"}]
 
@@ -381,7 +472,6 @@ def test_waiting_records_without_their_messages_do_not_reach_converted_state(sho
         shop.process(priced(shop, as_it_is))
     shop.expire("orders")
     shop.refusal(priced(shop, in_cents, convert=hundredfold), "not be converted")
-    assert "not processed by them again" in str(planned(shop, priced(shop, in_cents)).warnings)
 
 
 @pytest.mark.parametrize("is_killed", [True, False])

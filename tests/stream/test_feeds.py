@@ -25,7 +25,7 @@ def worked(rows: list[tuple[int, Any]], now_ms: int = 0, **source: Any) -> Task:
     """Return a task that has counted users by the minute, for changes with these times."""
     app = StreamProcessor(None, "app", on_error="skip")
     users = app.source(changes("feed", "users"), **source)
-    users.window(MINUTE).aggregate(Count()).sink("out")
+    users.window(MINUTE, grace=0).aggregate(Count()).sink("out")
     task = Task(app.topology, "feed", 0, MemoryStore(), on_error="skip")
     times, values = [time for time, _ in rows], [value for _, value in rows]
     keys = ['{"id":1}'] * len(rows)

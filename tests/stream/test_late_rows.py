@@ -120,15 +120,13 @@ def test_the_options_are_for_a_table_with_a_topic_of_its_own():
     with pytest.raises(ConfigError, match="same topic"):
         app.source("a").join(app.table("a"), max, load_first=True)
     with pytest.raises(ConfigError, match="Join with a table"):
-        app.source("a").join(app.source("b"), max, within=1, wait=1)
+        app.source("a").join(app.source("b"), max, within=1, wait=1, grace=0)
 
 
-@pytest.mark.parametrize(("equal", "counts"), [(False, [1, 1, 1]), (True, [1, 1, 2])])
-def test_whole_numbers_of_two_types_are_one_key_or_get_a_warning(engine, caplog, equal, counts):
+def test_equal_numbers_are_one_key(engine):
     app = sync.StreamProcessor(engine, "app")
-    app.source("orders").key_by("id", equal_numbers=equal).aggregate(Count()).sink("out")
+    app.source("orders").key_by("id").aggregate(Count()).sink("out")
     engine.publish_many("orders", [{"id": 17}, {"id": 17.0}, {"id": 17.5}])
     with app.start() as running:
         running.finish()
-    assert results(engine, 3) == counts
-    assert caplog.text.count("equal_numbers=True") == (not equal)
+    assert results(engine, 3) == [1, 1, 2]

@@ -47,7 +47,7 @@ def test_a_longer_grace_holds_for_open_windows_and_opens_no_closed_one():
 
 def chained(grace, kind):
     first = source().window(kind, grace=f"{grace}s").aggregate(sum)
-    return first.key_by(lambda _: "all").window("20s").aggregate(list).sink("out")
+    return first.key_by(lambda _: "all").window("20s", grace=0).aggregate(list).sink("out")
 
 
 def joined(grace, _):

@@ -47,15 +47,15 @@ def payloads(driver, topic):
 def test_models_pass_repartitions_windows_and_a_crash(kind):
     processor = StreamProcessor(None, "shop")
     orders = processor.source("orders", "at", type=kind)
-    window = orders.key_by("id").window("1h")
+    window = orders.key_by("id").window("1h", grace=0)
     window.aggregate({"sum": Sum("total"), "count": Count()}).map(
         lambda fields: Total(**fields)
     ).sink("totals")
     window.reduce(lambda first, _: first).sink("firsts")
     seen = []
-    orders.key_by(lambda handle: (handle.status, handle.id)).window("1h").aggregate(list).peek(
-        seen.append
-    ).sink("all")
+    orders.key_by(lambda handle: (handle.status, handle.id)).window("1h", grace=0).aggregate(
+        list
+    ).peek(seen.append).sink("all")
     driver = TopologyTestDriver(processor, partitions=2)
     driver.pipe("orders", order(kind))
     driver.crash()

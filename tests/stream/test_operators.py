@@ -112,7 +112,7 @@ def test_every_aggregator_gives_its_result() -> None:
             return max(state, str(value["name"]), key=len)
 
     app = processor()
-    windowed = app.source("in", timestamp="t").window(MINUTE)
+    windowed = app.source("in", timestamp="t").window(MINUTE, grace=0)
     windowed.aggregate(
         {
             "n": Count(),
@@ -149,7 +149,7 @@ class Unanimous(Aggregator):
 
 def test_the_state_of_an_aggregate_may_be_none() -> None:
     app = processor()
-    app.source("in").window(MINUTE).aggregate(Unanimous()).sink("out")
+    app.source("in").window(MINUTE, grace=0).aggregate(Unanimous()).sink("out")
     driver = TopologyTestDriver(app)
     for value in (1, 2, 2):
         driver.pipe("in", value, key="k", timestamp=1)
@@ -184,7 +184,7 @@ def test_a_window_function_gets_the_key_the_times_and_the_values() -> None:
         assert window.end == window.start + MINUTE
         return {"key": window.key, "start": window.start.isoformat(), "values": list(window)}
 
-    app.source("in").window(MINUTE).aggregate(reported).sink("out")
+    app.source("in").window(MINUTE, grace=0).aggregate(reported).sink("out")
     driver = TopologyTestDriver(app)
     for second in (30, 10, 20, 60):
         driver.pipe("in", second, key="k", timestamp=second)
@@ -195,7 +195,7 @@ def test_a_window_function_gets_the_key_the_times_and_the_values() -> None:
 def test_window_results_can_be_aggregated_in_larger_windows() -> None:
     app = processor()
     counted = app.source("in").window(MINUTE, grace=2 * MINUTE).aggregate(Count())
-    counted.window(timedelta(hours=1)).aggregate(lambda window: list(window)).sink("out")
+    counted.window(timedelta(hours=1), grace=0).aggregate(lambda window: list(window)).sink("out")
     driver = TopologyTestDriver(app)
     for minute in (0, 0, 30, 59, 58):
         driver.pipe("in", None, key="k", timestamp=minute * 60)
@@ -215,7 +215,7 @@ def test_streams_join_within_a_time(how: str, expected: list[str]) -> None:
     app = processor()
     left, right = app.source("left"), app.source("right")
     pair = left.join(
-        right, lambda mine, theirs: f"{mine or '-'}{theirs or '-'}", within=MINUTE, how=how
+        right, lambda mine, theirs: f"{mine or '-'}{theirs or '-'}", within=MINUTE, how=how, grace=0
     )
     pair.sink("out")
     driver = TopologyTestDriver(app, partitions=2)
@@ -305,7 +305,7 @@ def test_a_failed_record_goes_to_the_dead_letters() -> None:
 
 def test_values_beyond_the_limit_of_a_window_fail() -> None:
     app = processor(on_error="dead_letter")
-    app.source("in").window(MINUTE, limit=2).aggregate(len).sink("out")
+    app.source("in").window(MINUTE, limit=2, grace=0).aggregate(len).sink("out")
     driver = TopologyTestDriver(app)
     for number in range(3):
         driver.pipe("in", number, key="k")
@@ -317,7 +317,9 @@ def test_values_beyond_the_limit_of_a_window_fail() -> None:
 
 def test_a_window_whose_function_fails_becomes_a_dead_letter() -> None:
     app = processor(on_error="dead_letter")
-    app.source("in").window(MINUTE).aggregate(lambda window: 1 // (len(window) - 1)).sink("out")
+    app.source("in").window(MINUTE, grace=0).aggregate(lambda window: 1 // (len(window) - 1)).sink(
+        "out"
+    )
     driver = TopologyTestDriver(app)
     for second in (0, 60, 61):
         driver.pipe("in", None, key="k", timestamp=second)
@@ -380,7 +382,7 @@ def _added(total: Any, value: Any) -> Any:
 @pytest.mark.parametrize("combine", [_added, lambda total, value: _added(value, total)])
 def test_values_combined_in_place_count_once_in_each_window(combine: Any) -> None:
     app = processor()
-    app.source("in").window(Hopping(2 * MINUTE, every=MINUTE)).reduce(combine).sink("out")
+    app.source("in").window(Hopping(2 * MINUTE, every=MINUTE), grace=0).reduce(combine).sink("out")
     driver = TopologyTestDriver(app)
     driver.pipe_many("in", [Message("k", {"n": n}, timestamp=from_ms(60_000)) for n in (1, 2)])
     driver.advance(240)
@@ -390,7 +392,7 @@ def test_values_combined_in_place_count_once_in_each_window(combine: Any) -> Non
 def test_each_pair_of_a_join_has_its_own_values() -> None:
     app = processor()
     left, right = app.source("in").branch(lambda value: "l" in value)
-    left.join(right, lambda a, b: [a.pop("l"), b.pop("r")], within=MINUTE).sink("out")
+    left.join(right, lambda a, b: [a.pop("l"), b.pop("r")], within=MINUTE, grace=0).sink("out")
     driver = TopologyTestDriver(app)
     driver.pipe_many("in", [Message("k", row) for row in ({"r": 1}, {"r": 2}, {"l": 3}, {"l": 4})])
     assert values(driver) == [[3, 1], [3, 2], [4, 1], [4, 2]]
@@ -422,7 +424,9 @@ def test_an_aggregate_that_cannot_be_stored_affects_only_its_key() -> None:
 @pytest.mark.parametrize("window", [MINUTE, Hopping(MINUTE, every=MINUTE / 2)])
 def test_a_window_that_cannot_be_stored_sends_no_partial_result(window: Any, crash: bool) -> None:
     app = processor(on_error="dead_letter")
-    app.source("in").window(window).aggregate({"n": Count(), "last": Reduce(_odd)}).sink("out")
+    app.source("in").window(window, grace=0).aggregate({"n": Count(), "last": Reduce(_odd)}).sink(
+        "out"
+    )
     driver = TopologyTestDriver(app)
     rows = [("a", 1, 0), ("b", 1, 0), ("a", 0, 0), ("a", 2, 0), ("b", 2, 0), ("a", 3, 60)]
     for key, value, second in rows:
@@ -443,7 +447,7 @@ def test_a_window_that_cannot_be_stored_sends_no_partial_result(window: Any, cra
 
 def test_a_record_that_fails_in_one_window_is_left_out_of_all() -> None:
     app = processor(on_error="skip")
-    windowed = app.source("in").window(Hopping(MINUTE, every=MINUTE / 2))
+    windowed = app.source("in").window(Hopping(MINUTE, every=MINUTE / 2), grace=0)
     windowed.aggregate({"n": Count(), "max": Max()}).sink("out")
     driver = TopologyTestDriver(app)
     for value, second in ((1, 0), ({"a": 1}, 40), (2, 70)):  # a dict has no order
@@ -472,7 +476,7 @@ def test_integers_of_any_size_can_be_stored() -> None:
     app = processor()
     source = app.source("in")
     both = {"sum": Sum("ns"), "avg": Avg("ns")}
-    source.window(MINUTE).aggregate(both, name="windowed").sink("out")
+    source.window(MINUTE, grace=0).aggregate(both, name="windowed").sink("out")
     source.aggregate(both, name="running").sink("running")
     source.map(lambda value: value["ns"] ** 10).to_table(name="table").sink("table")
     source.key_by(lambda value: 2**70 + value["ns"] % 2).aggregate(Count(), name="n").sink("keyed")
@@ -491,7 +495,7 @@ def test_integers_of_any_size_can_be_stored() -> None:
 
 def test_a_windowed_value_that_cannot_be_stored_is_refused() -> None:
     app = processor()
-    app.source("in").map(lambda value: object()).window(MINUTE).aggregate(len).sink("out")
+    app.source("in").map(lambda value: object()).window(MINUTE, grace=0).aggregate(len).sink("out")
     with pytest.raises(ProcessingFailed, match="none of the types that come back equal"):
         run(app, [1])
 
@@ -499,20 +503,20 @@ def test_a_windowed_value_that_cannot_be_stored_is_refused() -> None:
 @pytest.mark.parametrize(
     "build",
     [
-        lambda app: app.source("in").window(timedelta(0)),
-        lambda app: app.source("in").window("5"),
+        lambda app: app.source("in").window(timedelta(0), grace=0),
+        lambda app: app.source("in").window("5", grace=0),
         lambda app: app.source("in").window(MINUTE, grace=-MINUTE),
-        lambda app: app.source("in").window(Tumbling(timedelta(microseconds=1))),
-        lambda app: app.source("in").window(Hopping(MINUTE, every=2 * MINUTE)),
-        lambda app: app.source("in").window(MINUTE).aggregate("count"),
-        lambda app: app.source("in").window(MINUTE).aggregate({"n": len}),
+        lambda app: app.source("in").window(Tumbling(timedelta(microseconds=1)), grace=0),
+        lambda app: app.source("in").window(Hopping(MINUTE, every=2 * MINUTE), grace=0),
+        lambda app: app.source("in").window(MINUTE, grace=0).aggregate("count"),
+        lambda app: app.source("in").window(MINUTE, grace=0).aggregate({"n": len}),
         lambda app: app.source("in").aggregate(len),
         lambda app: app.source("in").map("x"),
         lambda app: app.source("in").sink(""),
         lambda app: app.source([]),
         lambda app: app.source(None),
         lambda app: app.source("in").merge(None),
-        lambda app: app.source("in").join(None, len, within=MINUTE),
+        lambda app: app.source("in").join(None, len, within=MINUTE, grace=0),
         lambda app: app.table("in").join(app.source("b"), len),
         lambda app: app.source("in", timestamp=5),
         lambda app: app.source("in").join(app.source("b"), lambda a, b: a),
@@ -582,7 +586,9 @@ def _fail(_: Any) -> Any:
 
 def test_a_dead_letter_of_a_result_names_its_window() -> None:
     app = processor(on_error="dead_letter")
-    app.source("in").key_by(lambda v: v).window(MINUTE).aggregate(Count()).map(_fail).sink("out")
+    app.source("in").key_by(lambda v: v).window(MINUTE, grace=0).aggregate(Count()).map(_fail).sink(
+        "out"
+    )
     driver = TopologyTestDriver(app)
     for time in (1, 1000):
         driver.pipe("in", "k", timestamp=time)

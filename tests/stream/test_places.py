@@ -31,7 +31,7 @@ RELEASED = {
 
 def counted_and_summed(stream: Stream) -> None:
     stream.aggregate(Count(), name="counted").sink("counts")
-    stream.window(MINUTE).aggregate(Sum(), name="sums").sink("sums")
+    stream.window(MINUTE, grace=0).aggregate(Sum(), name="sums").sink("sums")
 
 
 def begun(build: Callable[[Stream], object], state: dict[str, str] | None) -> TopologyTestDriver:
@@ -61,7 +61,7 @@ CHANGES: dict[str, Callable[[Stream], object]] = {
     "state before": lambda s: (s.aggregate(Count()).sink("n"), counted_and_summed(s)),
     "a table before": lambda s: counted_and_summed(s.to_table(name="t").changes),
     "another order": lambda s: (
-        s.window(MINUTE).aggregate(Sum(), name="sums").sink("sums"),
+        s.window(MINUTE, grace=0).aggregate(Sum(), name="sums").sink("sums"),
         s.aggregate(Count(), name="counted").sink("counts"),
     ),
 }

@@ -82,7 +82,7 @@ def test_a_repeating_timer_catches_up_into_open_windows_and_does_not_keep_a_run_
         yield 1
 
     ticks = source().process(tick, on_timer=tick)
-    driver = TopologyTestDriver(ticks.window("5s").aggregate(Count()).sink("out"))
+    driver = TopologyTestDriver(ticks.window("5s", grace=0).aggregate(Count()).sink("out"))
     driver.pipe("in", 0, key="k")
     driver.advance(11)
     driver.finish()
@@ -146,7 +146,11 @@ def test_headers_pass_repartitions_joins_and_state_to_the_sinks_that_ask_for_the
 
 def test_later_steps_see_the_bounds_of_a_window():
     seen = []
-    counts = source().window("10s").aggregate(Count(), late=lambda s: s.sink("out", headers=True))
+    counts = (
+        source()
+        .window("10s", grace=0)
+        .aggregate(Count(), late=lambda s: s.sink("out", headers=True))
+    )
     totals = counts.key_by(lambda _: "all").aggregate(Sum())
     _, rest = totals.branch(lambda record: record.window is None, with_record=True)
     driver = TopologyTestDriver(rest.sink(seen.append, with_record=True))
@@ -171,9 +175,11 @@ def test_the_end_of_input_sends_what_a_late_future_would(kind):
     def results(end):
         rng, left = random.Random(1), source()
         right = left.processor.source("other")
-        pairs = left.join(right, lambda *_: 1, within="2s", how="outer")
+        pairs = left.join(right, lambda *_: 1, within="2s", how="outer", grace=0)
         counts = pairs.window(kind, grace="4s").aggregate(Count()).key_by(lambda n: n % 2)
-        driver = TopologyTestDriver(counts.window("30s").aggregate(Sum()).sink("out"), partitions=2)
+        driver = TopologyTestDriver(
+            counts.window("30s", grace=0).aggregate(Sum()).sink("out"), partitions=2
+        )
         for second in range(40):
             driver.pipe(rng.choice(["in", "other"]), 1, key=rng.choice("abcd"), timestamp=second)
         end(driver)
@@ -200,7 +206,7 @@ def test_an_idle_source_follows_only_those_in_its_windows():
     app = StreamProcessor(None, "app")
     a, b, c = map(app.source, "abc")
     for stream in (a, a.merge(b), c.join(app.table("rows"), max)):
-        stream.window("1s").aggregate(Count())
+        stream.window("1s", grace=0).aggregate(Count())
     followed = {t: [*followed_topics(app.topology, t).values()] for t in ("a", "b", "c", "rows")}
     assert followed == {
         "a": [{"a"}, {"a", "b"}], "b": [{"a", "b"}], "c": [{"c"}], "rows": [{"rows", "c"}]

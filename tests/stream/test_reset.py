@@ -12,7 +12,7 @@ from aegis_cluster.client.message import from_ms
 from aegis_cluster.errors import Forbidden, GroupNotEmpty, GroupNotFound, Misuse, OffsetOutOfRange
 from aegis_cluster.stream import delete_application, reset_application
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.runtime.state_offsets import LOG, OwnOffsets
+from aegis_cluster.stream.runtime.state_offsets import OwnOffsets
 from tests.stream.deploying import opened_shop, processed
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
@@ -118,16 +118,17 @@ def test_both_remedies_work_after_a_source_has_lost_processed_records(tmp_path, 
         assert total(shop, rekeyed=True) == expected
 
 
-def test_the_state_survives_a_source_that_is_made_again_until_a_reset(shop, monkeypatch):
-    warnings = []
-    monkeypatch.setattr(LOG, "warning", lambda text, *values: warnings.append(text % values))
-    total(shop, rekeyed=True)
+@pytest.mark.parametrize("rekeyed", [True, False])
+@pytest.mark.parametrize(("remedy", "expected"), [(0, 1), (1, 301)])
+def test_a_source_that_is_made_again_needs_a_reset(shop, rekeyed, remedy, expected):
+    total(shop, rekeyed=rekeyed)
     shop.run(shop.engine.delete_topic("orders"))
     shop.run(shop.engine.create_topic("orders", partitions=1))
     shop.order(1)
-    assert total(shop, rekeyed=True) == 301
-    shop.follow(*warnings)
-    assert total(shop, rekeyed=True) == 1
+    error = shop.refusal(shop.totals(rekeyed=rekeyed), "was created again", OffsetOutOfRange)
+    shop.follow(error, remedy)
+    for _ in range(2):
+        assert total(shop, rekeyed=rekeyed) == expected
 
 
 @both_layouts

@@ -41,7 +41,7 @@ def test_an_aggregate_is_the_same_in_a_window_a_stream_and_a_table(values):
         records.to_table().group_by(lambda _: 0).aggregate(parts).sink(got[0].append)
         together = records.key_by(lambda _: 0)
         together.aggregate(parts).sink(got[1].append)
-        together.window("1h").aggregate(parts).sink(got[2].append)
+        together.window("1h", grace=0).aggregate(parts).sink(got[2].append)
         driver = TopologyTestDriver(app)
         for index in range(len(order)):
             driver.pipe("in", index, key=str(index), timestamp=0)
@@ -64,7 +64,7 @@ def test_a_skipped_row_leaves_no_old_value_in_a_topic():
 
 def write_windows(db, sink, between=lambda results: results):
     app = StreamProcessor(None, "app")
-    between(app.source("in").window("1h").aggregate(Sum("n"))).sink(sink)
+    between(app.source("in").window("1h", grace=0).aggregate(Sum("n"))).sink(sink)
     driver = TopologyTestDriver(app)
     for hour, n in enumerate([1, None, 3]):
         for key in "ab":
@@ -105,7 +105,7 @@ def test_results_that_an_earlier_release_has_left_without_windows_get_no_row(tmp
 
 
 def test_early_results_of_sessions_have_no_rows():
-    windows = StreamProcessor(None, "app").source("in").window(Session("1m"))
+    windows = StreamProcessor(None, "app").source("in").window(Session("1m"), grace=0)
     with pytest.raises(ConfigError, match="grow and merge"):
         windows.aggregate(
             Count(), every="1s", early=lambda results: results.sink(TableSink("a.db", "t"))
@@ -129,7 +129,7 @@ def test_an_array_is_one_column_of_a_key(tmp_path):
 def test_a_run_to_the_end_may_leave_its_last_windows_to_the_next(tmp_path):
     with opened_shop(tmp_path, partitions=2) as shop:
         orders = shop.app().source("orders").key_by("customer")
-        app = orders.window("1h").aggregate(Sum("total")).sink("out")
+        app = orders.window("1h", grace=0).aggregate(Sum("total")).sink("out")
         for seconds, results in [((0, 10, HOUR), [2]), ((HOUR + 10, 2 * HOUR), [2, 2])]:
             for second in seconds:
                 shop.order(1, second=second)

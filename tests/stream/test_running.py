@@ -29,6 +29,7 @@ from aegis_cluster.stream import (
     ProcessingFailed,
     StreamProcessor,
     TopologyChanged,
+    reset_application,
 )
 from aegis_cluster.stream.runtime import active_tasks, commits, state_files
 from aegis_cluster.stream.runtime.state_files import StateFiles
@@ -131,7 +132,7 @@ def test_the_example_in_the_guide_works(run: Run, tmp_path: Path) -> None:
                     "timestamp": e["created_at"],
                 }
             )
-            .window(timedelta(minutes=5))
+            .window(timedelta(minutes=5), grace=0)
             .aggregate(
                 lambda window: {
                     "total_purchases": len(window),
@@ -232,7 +233,7 @@ def test_an_idle_partition_follows_the_event_time_of_other_workers(
             processor = StreamProcessor(
                 engine, "app", state_dir=tmp_path / worker, idle_timeout=SOON
             )
-            counted = processor.source("in").window(MINUTE).aggregate(Count())
+            counted = processor.source("in").window(MINUTE, grace=0).aggregate(Count())
             return await counted.sink("out").start()
 
         async with await begun("one") as first, await begun("two") as two:
@@ -279,7 +280,7 @@ def test_an_idle_partition_follows_the_event_time_from_before_a_restart(
             processor = StreamProcessor(
                 engine, "app", state_dir=tmp_path / "state", idle_timeout=idle_timeout
             )
-            counted = processor.source("in").key_by(lambda _: "k").window(MINUTE)
+            counted = processor.source("in").key_by(lambda _: "k").window(MINUTE, grace=0)
             return counted.aggregate(Count()).sink("out")
 
         async with await begun(timedelta(hours=1)).start() as running:
@@ -305,7 +306,7 @@ def test_running_workers_keep_other_records_when_one_is_from_tomorrow(
         wrong = Message("k", "wrong", timestamp=from_ms(now_ms() + 86_400_000))
         right = [Message("k", n, timestamp=from_ms(begin + n * 60_000)) for n in range(10)]
         processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state", idle_timeout=SOON)
-        windowed = processor.source("in").key_by(lambda _: "k").window(MINUTE)
+        windowed = processor.source("in").key_by(lambda _: "k").window(MINUTE, grace=0)
         await engine.publish_many("in", [wrong, *right])
         async with await windowed.aggregate(list).sink("out").start() as running:
             found = [m.payload for m in await read(engine, "out", 9)]
@@ -329,7 +330,7 @@ def test_a_worker_with_a_wrong_clock_gives_the_same_results(
         await engine.create_topic("out")
         begin = now_ms() // 60_000 * 60_000 - 600_000
         processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state", idle_timeout=SOON)
-        windowed = processor.source("in").key_by(lambda _: "k").window(MINUTE)
+        windowed = processor.source("in").key_by(lambda _: "k").window(MINUTE, grace=0)
         counted = windowed.aggregate(list).sink("out")
         for part in range(2):  # the processor restarts in between, and the other partition is idle
             async with await counted.start():
@@ -380,7 +381,7 @@ def test_a_processor_that_cannot_start_says_why(run: Run, tmp_path: Path) -> Non
     async def work(engine: StreamingEngine) -> None:
         def new_processor(size: timedelta) -> StreamProcessor:
             processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
-            return processor.source("in").window(size).aggregate(len).sink(print)
+            return processor.source("in").window(size, grace=0).aggregate(len).sink(print)
 
         with pytest.raises(TopicNotFound, match="reads topic"):
             await new_processor(MINUTE).start()
@@ -686,7 +687,7 @@ def test_a_failed_query_does_not_prevent_later_answers(run: Run, tmp_path: Path)
         async def begun(worker: str) -> Running:
             processor = StreamProcessor(engine, "app", state_dir=tmp_path / worker)
             source = processor.source("in")
-            source.window(MINUTE).aggregate(lambda window: 1 // 0)
+            source.window(MINUTE, grace=0).aggregate(lambda window: 1 // 0)
             source.aggregate({"n": Count()}, name="n").sink(lambda _: None)
             return await processor.start()
 
@@ -752,6 +753,8 @@ def test_a_recreated_topic_is_processed_from_its_beginning(run: Run, tmp_path: P
             seen: list[int] = []
             processor = StreamProcessor(engine, "app", state_dir=tmp_path / "state")
             counts = processor.source("in").aggregate(Count())
+            if begin:
+                await reset_application(engine, "app", keep_state=True)
             async with await counts.sink(seen.append).start():
                 await until(lambda: len(seen) == 3)  # noqa: B023 - called here only
             assert seen == [begin + 1, begin + 2, begin + 3]
@@ -832,7 +835,7 @@ def test_foreign_messages_in_internal_topics_do_not_stop_a_processor(
             processor = StreamProcessor(
                 engine, "app", state_dir=tmp_path / worker, idle_timeout=SOON
             )
-            counted = processor.source("in").window(MINUTE).aggregate(Count(), name="n")
+            counted = processor.source("in").window(MINUTE, grace=0).aggregate(Count(), name="n")
             return await counted.sink("out").start()
 
         async with await begun("one") as first, await begun("two") as two:

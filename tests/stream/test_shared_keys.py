@@ -1,13 +1,15 @@
-"""Different results never replace each other in a sink without an error or a warning."""
+"""Different results never replace each other in a sink ."""
 
 from __future__ import annotations
+
+from contextlib import nullcontext
 
 import pytest
 
 from aegis_cluster import Message
-from aegis_cluster.errors import ProcessingFailed
+from aegis_cluster.errors import ConfigError, ProcessingFailed
 from aegis_cluster.stream import PROCESSING_TIME, Count, StreamProcessor, TableSink
-from aegis_cluster.stream.deployments.topology_warnings import topology_warnings
+from aegis_cluster.stream.deployments.topology_checks import topology_refusals
 from aegis_cluster.testing import TopologyTestDriver
 from tests.stream.deploying import opened_shop
 from tests.stream.test_sinks import File
@@ -92,7 +94,7 @@ def test_a_key_in_two_partitions_stops_the_processor(db):
         run(db, PARTIAL["aggregate"], keys=["a"], on_error="skip")
 
 
-@pytest.mark.parametrize("keys", [(1, 1.0), (1, "1"), (("a", 1), ("a", "1"))])
+@pytest.mark.parametrize("keys", [(1, "1"), (("a", 1), ("a", "1"))])
 def test_keys_that_a_table_would_confuse_stop_the_processor(db, keys):
     with pytest.raises(ProcessingFailed, match="Convert them to one type"):
         run(db, lambda s: s.key_by(lambda n: keys[n % 2]).aggregate(Count()))
@@ -131,15 +133,19 @@ def paired(stream, **options):
         (lambda s: s.map(str), False, False),
     ],
 )
-def test_several_results_for_one_key_cause_a_warning(db, steps, in_table, in_topic):
-    for sink, warns in ((TableSink(db.path, "t"), in_table), ("last", in_topic), ("log", False)):
+def test_several_results_for_one_key_are_refused(db, steps, in_table, in_topic):
+    for sink, is_refused in (
+        (TableSink(db.path, "t"), in_table),
+        ("last", in_topic),
+        ("log", False),
+    ):
         app = steps(StreamProcessor(None, "app").source("in")).sink(sink)
-        warnings = topology_warnings(app.topology, {"last"})
-        assert ["keeps only the last one" in text for text in warnings] == [True] * warns
+        errors = topology_refusals(app.topology, {"last"})
+        assert ["keep only the last one" in str(error) for error in errors] == [True] * is_refused
 
 
 @pytest.mark.parametrize(
-    ("steps", "timestamp", "warns"),
+    ("steps", "timestamp", "is_refused"),
     [
         (lambda s: s.window("1s").aggregate(Count()), None, True),
         (lambda s: s.key_by("a").window("1s").reduce(max), "at", True),
@@ -149,22 +155,19 @@ def test_several_results_for_one_key_cause_a_warning(db, steps, in_table, in_top
         (lambda s: s.key_by("a").window("1s").aggregate(Count()), PROCESSING_TIME, False),
     ],
 )
-def test_a_missing_grace_causes_a_warning(steps, timestamp, warns):
-    app = steps(StreamProcessor(None, "app").source("in", timestamp)).sink("out")
-    assert ["no grace=" in text for text in topology_warnings(app.topology, ())] == [True] * warns
+def test_a_missing_grace_is_refused(steps, timestamp, is_refused):
+    with pytest.raises(ConfigError, match="a grace") if is_refused else nullcontext():
+        steps(StreamProcessor(None, "app").source("in", timestamp))
 
 
 @pytest.mark.simulation
-def test_a_running_processor_warns_at_its_start_and_refuses_keyless_totals(tmp_path, caplog):
+def test_a_start_refuses_shared_keys_and_then_keyless_totals(tmp_path):
     with opened_shop(tmp_path, partitions=4) as shop:
         shop.run(shop.engine.create_topic("last", cleanup="compact"))
-        counts = shop.app().source("orders").window("1m").aggregate(Count())
-        app = counts.key_by(lambda _: "all").sink("last")
-        counts.sink("last")
-        warnings = shop.plan(app).warnings
-        running = shop.start(app)
-        assert len(warnings) == 2
-        assert all(warning in caplog.text for warning in warnings)
+        counts = shop.app().source("orders").window("1m", grace=0).aggregate(Count())
+        shop.refusal(counts.sink("last"), r"test_shared_keys.py, line \d+: Different", ConfigError)
+        counts = shop.app().source("orders").window("1m", grace=0).aggregate(Count())
+        running = shop.start(counts.to_table().sink("last"))
         shop.run(shop.engine.publish_many("orders", range(40)))
         with pytest.raises(ProcessingFailed, match="the compacted topic last"):
             shop.run(running.finish())

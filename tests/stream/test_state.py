@@ -81,7 +81,7 @@ def test_a_record_that_is_older_than_the_ttl_expires_at_once(size: int) -> None:
 
 def test_the_deletion_of_an_expired_key_is_not_late_for_its_window() -> None:
     app = StreamProcessor(None, "app")
-    app.table("in", ttl=MINUTE).changes.window(MINUTE).aggregate(list).sink("out")
+    app.table("in", ttl=MINUTE).changes.window(MINUTE, grace=0).aggregate(list).sink("out")
     driver = TopologyTestDriver(app)
     driver.pipe("in", "a", key="k", timestamp=0)
     driver.pipe("in", "b", key="other", timestamp=1_000)
@@ -113,7 +113,7 @@ def test_a_range_query_orders_keys_of_every_type() -> None:
 @pytest.mark.parametrize("window", [MINUTE, Session(MINUTE)])
 def test_early_results_are_sent_only_for_changed_windows(window: Any) -> None:
     app = StreamProcessor(None, "app")
-    windowed = app.source("in").window(window)
+    windowed = app.source("in").window(window, grace=0)
     windowed.aggregate(Count(), early=lambda s: s.sink("early"), every=10 * SECOND).sink("out")
     driver = TopologyTestDriver(app)
     for second in (0, 1, 12, 13, 31):
@@ -129,7 +129,7 @@ def test_early_results_are_sent_only_for_changed_windows(window: Any) -> None:
 
 def test_an_early_result_that_fails_is_left_out() -> None:
     app = StreamProcessor(None, "app", on_error="skip")
-    windowed = app.source("in").window(MINUTE)
+    windowed = app.source("in").window(MINUTE, grace=0)
     windowed.aggregate(lambda w: w[1], early=lambda s: s.sink("early"), every=SECOND).sink("out")
     driver = TopologyTestDriver(app)
     for second in (0, 5, 10, 60):
@@ -139,7 +139,7 @@ def test_an_early_result_that_fails_is_left_out() -> None:
 
 
 def test_early_results_need_an_interval() -> None:
-    windowed = StreamProcessor(None, "app").source("in").window(MINUTE)
+    windowed = StreamProcessor(None, "app").source("in").window(MINUTE, grace=0)
     with pytest.raises(ConfigError, match="every="):
         windowed.aggregate(Count(), early=lambda s: s.sink("early"))
 

@@ -221,7 +221,7 @@ def test_records_that_have_waited_are_not_late_and_become_dead_letters(place, tm
         await engine.publish("rows", "row", key="a", timestamp=from_ms(900_000))
         for second, key in [(1, "a"), (0, "a"), (2, "a"), (3, "nobody"), (500, "a")]:
             await engine.publish("orders", second, key=key, timestamp=from_ms(second * 1000))
-        windows = joined.peek(lambda pair: 1 / pair[0]).window("1m").aggregate(Count())
+        windows = joined.peek(lambda pair: 1 / pair[0]).window("1m", grace=0).aggregate(Count())
         async with await windows.sink("out").start() as running:
             assert [message.payload for message in await read(engine, "out", 1)] == [2]
             (letter,) = await read(engine, "app.dead", 1)
@@ -241,7 +241,7 @@ def test_a_table_of_windows_has_those_that_earlier_records_have_closed(place, tm
             await engine.publish("orders", minute, key="a", timestamp=from_ms(0))
             await asyncio.sleep(0.005)
         app = StreamProcessor(engine, "app", state_dir=tmp_path)
-        counts = app.source("rows").key_by(str).window("1m").aggregate(Count()).to_table()
+        counts = app.source("rows").key_by(str).window("1m", grace=0).aggregate(Count()).to_table()
         app.source("orders").join(counts, lambda *pair: list(pair), how="left").sink("out")
         async with await app.start():
             found = [message.payload for message in await read(engine, "out", 4)]
@@ -268,7 +268,9 @@ def test_the_warnings_about_late_records_add_up_when_the_processor_stops(place, 
     async def work(engine):
         await engine.create_topic("in")
         app = StreamProcessor(engine, "app", state_dir=tmp_path)
-        app.source("in", timestamp="at").window(timedelta(hours=1)).aggregate(Count()).sink(id)
+        app.source("in", timestamp="at").window(timedelta(hours=1), grace=0).aggregate(
+            Count()
+        ).sink(id)
         async with await app.start() as running:
             await engine.publish_many("in", [{"at": 100_000}, {"at": 5}])
             await until(lambda: "too late" in caplog.text)

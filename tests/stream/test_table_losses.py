@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from aegis_cluster.stream import DatabaseSink, Sum, TableSink, delete_application, reset_application
-from tests.stream.deploying import opened_shop
+from tests.stream.deploying import advised, opened_shop
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 
@@ -96,10 +96,10 @@ def test_a_total_of_a_compacted_topic_may_lack_records(shop):
 
 def test_a_renamed_step_keeps_the_rows_unless_it_is_edited(shop):
     run_with_gap(shop, windows(shop))
-    partial = ["renamed", "edited", "sink.report"]
-    shop.process(windows(shop, "renamed", drop=["sums"], partial=partial))
+    shop.process(windows(shop, "renamed", drop=["sums"], partial=["renamed", "sink.report"]))
     assert values(shop) == [1, 6, 8]
     edited = {"name": "edited", "by": lambda order: 100 * order["total"], "drop": ["renamed"]}
+    partial = advised(shop.refusal(windows(shop, **edited), "would lack"))["partial"]
     error = shop.refusal(windows(shop, **edited, partial=partial), "keep_rows=True")
     assert "windows from 1970-01-01T00:00:00+00:00 to 1970-01-01T00:00:20+00:00" in error
     shop.process(windows(shop, **edited, partial=partial, keep_rows=True))

@@ -28,10 +28,10 @@ def test_the_time_of_another_source_closes_no_window(shop, other):
     if other == "table":
         orders = orders.join(app.table("customers"), lambda order, _: order)
     else:
-        orders.merge(app.source("customers")).window("10s").aggregate(Count()).sink("more")
+        orders.merge(app.source("customers")).window("10s", grace=0).aggregate(Count()).sink("more")
     shop.run(shop.engine.publish("customers", "today", key="ann"))
     shop.order(1, second=1)
-    shop.start(orders.window("10s").aggregate(Count()).sink("out"))
+    shop.start(orders.window("10s", grace=0).aggregate(Count()).sink("out"))
     shop.sleep(2)
     assert shop.payloads("more") == ([1] if other == "merge" else [])
     shop.order(1, second=2)
@@ -41,7 +41,9 @@ def test_the_time_of_another_source_closes_no_window(shop, other):
 
 
 def test_a_partition_behind_an_open_transaction_is_not_idle(shop):
-    counts = shop.app(idle_timeout="300ms").source("orders").window("1s").aggregate(Count())
+    counts = (
+        shop.app(idle_timeout="300ms").source("orders").window("1s", grace=0).aggregate(Count())
+    )
     running = shop.start(counts.sink("out"))
     shop.sleep(1)
 
@@ -63,7 +65,7 @@ def test_workers_run_to_the_end_and_close_each_window_once(shop, workers, killed
         app = shop.app()
         orders = app.source("orders").join(app.table("customers"), lambda *_: 1, how="left")
         counts = orders.window("10s", grace="1h").aggregate(Count()).key_by(lambda _: "all")
-        counts.window("20s").aggregate(Sum()).sink("out")
+        counts.window("20s", grace=0).aggregate(Sum()).sink("out")
         async with type(shop.engine).connect(shop.bootstrap) as engine:
             return await (await app.start(engine)).finish()
 

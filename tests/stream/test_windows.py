@@ -172,7 +172,7 @@ def test_late_records_go_to_the_late_stream() -> None:
 
 def test_a_window_closes_after_a_crash_without_another_record_of_its_key() -> None:
     app = StreamProcessor(None, "app")
-    app.source("in").window(second(10)).aggregate(Count()).sink("out")
+    app.source("in").window(second(10), grace=0).aggregate(Count()).sink("out")
     driver = TopologyTestDriver(app)
     driver.pipe("in", None, key="quiet", timestamp=1)
     driver.crash()
@@ -182,7 +182,7 @@ def test_a_window_closes_after_a_crash_without_another_record_of_its_key() -> No
 
 def test_an_idle_partition_holds_the_watermark_back_until_its_timeout() -> None:
     app = StreamProcessor(None, "app")
-    app.source("in").key_by("k").window(second(10)).aggregate(Count()).sink("out")
+    app.source("in").key_by("k").window(second(10), grace=0).aggregate(Count()).sink("out")
     driver = TopologyTestDriver(app, partitions=2)
     driver.pipe("in", {"k": 1}, timestamp=1, partition=0)
     driver.pipe("in", {"k": 1}, timestamp=100, partition=0)
@@ -214,7 +214,7 @@ def test_the_size_of_batches_does_not_change_which_records_are_late() -> None:
 def test_windows_can_use_processing_time() -> None:
     app = StreamProcessor(None, "app")
     source = app.source("in", timestamp=PROCESSING_TIME)
-    source.window(second(10)).aggregate(list).sink("out")
+    source.window(second(10), grace=0).aggregate(list).sink("out")
     driver = TopologyTestDriver(app)
     # The time of the clock, and the time in the record.
     for time, reported in ((1, 500), (9, -3), (11, 2)):
@@ -224,7 +224,9 @@ def test_windows_can_use_processing_time() -> None:
 
 def test_a_processing_clock_that_goes_back_makes_nothing_late() -> None:
     app = StreamProcessor(None, "app")
-    app.source("in", timestamp=PROCESSING_TIME).window(second(10)).aggregate(list).sink("out")
+    app.source("in", timestamp=PROCESSING_TIME).window(second(10), grace=0).aggregate(list).sink(
+        "out"
+    )
     driver = TopologyTestDriver(app)
     for time in (1, 11, 9, 12, 20):
         driver.pipe("in", time, key="k", timestamp=time)
@@ -235,7 +237,7 @@ def test_a_processing_clock_that_goes_back_makes_nothing_late() -> None:
 @pytest.mark.parametrize("kind", [Tumbling(second(10)), Session(second(3))])
 def test_open_windows_can_be_queried(kind: Any, aggregate: Any) -> None:
     app = StreamProcessor(None, "app")
-    app.source("in").window(kind).aggregate(aggregate).sink("out")
+    app.source("in").window(kind, grace=0).aggregate(aggregate).sink("out")
     driver = TopologyTestDriver(app)
     for time in (10, 11, 12):
         driver.pipe("in", time, key="k", timestamp=time)
@@ -246,7 +248,7 @@ def test_open_windows_can_be_queried(kind: Any, aggregate: Any) -> None:
 def test_state_of_another_topology_is_refused() -> None:
     def app(size: int) -> StreamProcessor:
         processor = StreamProcessor(None, "app")
-        processor.source("in").window(second(size)).aggregate(Count()).sink("out")
+        processor.source("in").window(second(size), grace=0).aggregate(Count()).sink("out")
         return processor
 
     store = MemoryStore()
@@ -266,7 +268,7 @@ def test_repartitioned_state_of_another_topology_is_refused() -> None:
         stream = app.source("in")
         for step in steps:
             stream = stream.map(step)
-        stream.key_by("k").window(second(10)).aggregate(Count()).sink("out")
+        stream.key_by("k").window(second(10), grace=0).aggregate(Count()).sink("out")
         (topic,) = app.topology.repartitions
         Task(app.topology, topic, 0, stores[topic]).save()
 
@@ -278,7 +280,9 @@ def test_repartitioned_state_of_another_topology_is_refused() -> None:
 def test_a_removed_source_does_not_hold_event_time_back() -> None:
     def app(*topics: str) -> Topology:
         processor = StreamProcessor(None, "app")
-        processor.source(topics).key_by("k").window(second(10)).aggregate(Count()).sink("out")
+        processor.source(topics).key_by("k").window(second(10), grace=0).aggregate(Count()).sink(
+            "out"
+        )
         return processor.topology
 
     store = MemoryStore()
@@ -301,7 +305,7 @@ def test_a_removed_source_does_not_hold_event_time_back() -> None:
 @pytest.mark.parametrize("kind", [KINDS[name][0] for name in KINDS])
 def test_values_that_cannot_be_stored_open_no_window(kind: Any) -> None:
     app = StreamProcessor(None, "app", on_error="skip")
-    app.source("in").map(lambda v: v or object()).window(kind).aggregate(len).sink("out")
+    app.source("in").map(lambda v: v or object()).window(kind, grace=0).aggregate(len).sink("out")
     driver = TopologyTestDriver(app)
     for time in (0, 100, 200):
         driver.pipe("in", time, key="k", timestamp=time)
@@ -313,7 +317,7 @@ def test_values_that_cannot_be_stored_open_no_window(kind: Any) -> None:
 def test_a_window_may_begin_before_the_year_one(kind: Any) -> None:
     """Go's zero time is the first moment of that year."""
     app = StreamProcessor(None, "app")
-    app.source("in", timestamp="t").window(kind).aggregate(Count()).sink("out")
+    app.source("in", timestamp="t").window(kind, grace=0).aggregate(Count()).sink("out")
     driver = TopologyTestDriver(app)
     for time in ("0001-01-01T00:00:00Z", "2026-01-01T00:00:00Z"):
         driver.pipe("in", {"t": time}, key="k")
@@ -324,7 +328,7 @@ def test_a_window_may_begin_before_the_year_one(kind: Any) -> None:
 def test_an_impossible_timestamp_does_not_change_event_time() -> None:
     """Kafka's clients send any number as a timestamp, such as nanoseconds."""
     app = StreamProcessor(None, "app", on_error="skip")
-    app.source("in").window(second(10)).aggregate(Count()).sink("out")
+    app.source("in").window(second(10), grace=0).aggregate(Count()).sink("out")
     task = Task(app.topology, "in", 0, MemoryStore(), on_error="skip")
     times = [1_000, 10**18, 2_000, 11_000]
     asyncio.run(task.process(MessageBatch("in", 0, [0, 1, 2, 3], times, ["k"] * 4, [None] * 4)))

@@ -126,7 +126,9 @@ async def _ours(job: Job, system: Ours, seconds: float) -> Work:
     async def turn() -> Figures:
         await system.create(sink := new_name(), 3)
         processor = StreamProcessor(engine, sink, state_dir=system.stage.directory)
-        windows = processor.source(source, timestamp="created_at").window(timedelta(0, WINDOW_S))
+        windows = processor.source(source, timestamp="created_at").window(
+            timedelta(0, WINDOW_S), grace=0
+        )
         windows.aggregate(Sum(job.field) if job.field else Count()).sink(sink)
         async with await processor.start() as running, asyncio.TaskGroup() as tasks:
             while (before := running.stats.processed) < count // 10:  # noqa: ASYNC110 - no event

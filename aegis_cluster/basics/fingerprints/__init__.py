@@ -1,8 +1,10 @@
-"""Fingerprints of an application's functions, by which snapshots, projections and materialized
-tables notice an edit.
+"""Fingerprints of an application's functions, by which every part with state notices an edit.
 
 - `walker`: computes a fingerprint from the functions and the values that they use.
-- `bytecode`: reads the instructions of one function.
+- `source`: finds the syntax tree of a function.
+- `pruning`: removes from that tree what changes no result.
+- `syntax`: describes the rest, in the same way for all versions of Python.
+- `bytecode`: describes a function that has no source.
 - `members`: looks into objects, classes and modules without running their code.
-- `legacy`: the digests that releases up to 0.5 have stored.
+- `upgrades`, `legacy`: the fingerprints that release 0.7, and releases up to 0.5, have stored.
 """

@@ -24,7 +24,7 @@ _PADDING: Final = ("NOP", "NOT_TAKEN", "EXTENDED_ARG")
 _ATTRIBUTE_LOADS: Final = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
 _GLOBAL_ACCESSES: Final = ("LOAD_GLOBAL", "LOAD_NAME", "STORE_GLOBAL")
 _LOCAL_ACCESSES: Final = ("LOAD_FAST", "LOAD_DEREF", "STORE_DEREF")
-_MUTATORS: Final = frozenset({
+MUTATORS: Final = frozenset({
     "add", "append", "appendleft", "clear", "discard", "extend", "insert", "move_to_end", "pop",
     "popitem", "popleft", "remove", "setdefault", "subtract", "update",
 })  # fmt: skip
@@ -162,7 +162,7 @@ def _references(instructions: Sequence[_Instruction]) -> Iterator[Reference]:
         path = tuple(instruction.argument for instruction in instructions[start:end])
         if attribute := _assigned_attribute(instructions[end : end + 2]):
             yield Reference(is_global, (*path, attribute), Use.ASSIGN)
-        elif len(path) > 1 and path[-1] in _MUTATORS:
+        elif len(path) > 1 and path[-1] in MUTATORS:
             yield Reference(is_global, path, Use.MUTATE)
         elif path[1:][-1:] in (("items",), ("keys",), ("values",)):
             yield Reference(is_global, path, Use.ITERATE)
@@ -191,7 +191,7 @@ def _use(instructions: Sequence[_Instruction], start: int) -> Use:
             is_augmented = instructions[at - 1].name == "SWAP"
             return Use.MUTATE if depth == 2 + is_augmented else Use.READ
         if depth == 1 and name in _ATTRIBUTE_LOADS:
-            return Use.MUTATE if instructions[at].argument in _MUTATORS else Use.READ
+            return Use.MUTATE if instructions[at].argument in MUTATORS else Use.READ
         depth += instructions[at].effect
         if depth < 1 or (depth == 1 and name != "BINARY_SUBSCR"):
             break

@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from enum import Enum, auto
 from functools import cached_property
-from types import FunctionType, MemberDescriptorType, ModuleType
+from hashlib import blake2b
+from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, Final
 
 _PLAIN_BASES: Final = ("builtins", "abc", "typing")
@@ -99,3 +100,50 @@ def model_defaults(kind: type) -> list[Any]:
         (name, field.annotation, field.default, field.default_factory, field.alias)
         for name, field in (fields.items() if type(fields) is dict else ())
     ]
+
+
+def generated_fields(kind: type) -> list[Any]:
+    """Return the fields and options from which the methods of a dataclass, a named tuple or an
+    attrs class were generated."""
+    found: list[Any] = [vars(kind).get(name) for name in ("_fields", "_field_defaults")]
+    for name, field in getattr(kind, "__dataclass_fields__", {}).items():
+        found += [name, field.default, field.default_factory, field.init, field.compare]
+    for field in getattr(kind, "__attrs_attrs__", ()):
+        found += [field.name, getattr(field.default, "factory", field.default), field.converter]
+    return found
+
+
+def is_generated(member: Any) -> bool:
+    """Whether Python or attrs has written a method, in a way that depends on its version."""
+    function: Any = member.__func__ if is_a(member, (MethodType, staticmethod)) else member
+    if not is_a(function, FunctionType):
+        return False
+    code = function.__code__
+    return (
+        code.co_qualname.startswith("__create_fn__")
+        or code.co_filename.startswith("<attrs")
+        or module_of(function).startswith("namedtuple_")
+        or package_of(function) in sys.stdlib_module_names
+    ) and function.__name__.startswith("_")
+
+
+def array_contents(value: Any) -> list[Any] | None:
+    """Return the values of an array, a series or a data frame; None for other objects."""
+    kinds = {(base.__module__.partition(".")[0], base.__name__) for base in type(value).__mro__}
+    if kinds & {("numpy", "ndarray"), ("numpy", "generic")}:
+        if value.dtype.hasobject:
+            return [value.tolist()]
+        return [str(value.dtype), value.shape, blake2b(value.tobytes()).hexdigest()]
+    if ("pandas", "DataFrame") in kinds:
+        return [value.index, [(name, column.to_numpy()) for name, column in value.items()]]
+    if ("pandas", "Series") in kinds:
+        return [value.index, value.to_numpy()]
+    if ("pandas", "Index") in kinds:
+        return [value.to_numpy()]
+    if ("polars", "DataFrame") in kinds:
+        return [value.columns, value.rows()]
+    if ("polars", "Series") in kinds:
+        return [value.to_list()]
+    if kinds & {("pyarrow", name) for name in ("Array", "ChunkedArray", "Table", "RecordBatch")}:
+        return [value.to_pylist()]
+    return [value.tolist()] if kinds & {("array", "array"), ("torch", "Tensor")} else None

@@ -2,19 +2,23 @@
 
 A fingerprint covers their code and, as far as its scope (`reach`) goes, the values, functions and
 classes that the code names. Variables that the same code assigns or mutates are caches or counters,
-and do not count. Every process of one version of Python gets the same result.
+and do not count. Every version of Python gets the same result, except for a function without a
+source, of which only the bytecode is known.
 
 A change of what is covered needs a new `VERSION`, because fingerprints are stored.
 """
 
 from __future__ import annotations
 
+import builtins
+import dis
+import logging
 import operator
 import re
 import sys
-from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections import ChainMap, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -27,6 +31,7 @@ from string import Template
 from struct import Struct
 from types import (
     BuiltinFunctionType,
+    CodeType,
     FunctionType,
     GenericAlias,
     MappingProxyType,
@@ -43,10 +48,13 @@ from zoneinfo import ZoneInfo
 from aegis_cluster.basics.fingerprints.bytecode import Reference, Use, summary_of
 from aegis_cluster.basics.fingerprints.members import (
     Origin,
+    array_contents,
     cells_of,
     class_of,
     fields_of,
+    generated_fields,
     is_a,
+    is_generated,
     is_plain_base,
     model_defaults,
     module_of,
@@ -54,9 +62,9 @@ from aegis_cluster.basics.fingerprints.members import (
     origin_of,
     package_of,
 )
+from aegis_cluster.basics.fingerprints.syntax import Import, Name, outline_of
 
-VERSION: Final = f"v2 {sys.implementation.cache_tag} "
-"""The beginning of a fingerprint. Each version of Python compiles a function in its own way."""
+VERSION: Final = "v3 "
 
 _PRINTABLE: Final = (
     str, type(None), bool, int, float, complex, bytes, range, slice, Decimal, Fraction, UUID, date,
@@ -79,6 +87,14 @@ _ATTRIBUTES: Final[dict[Any, tuple[str, ...]]] = {
 _MUTABLE: Final = (list, dict, set, deque, bytearray)
 _INTROSPECTION: Final = frozenset({"getattr", "vars", "attrgetter", "methodcaller", "__dict__"})
 """Code with one of these names may read any attribute."""
+_TRANSPARENT: Final = (
+    type, ModuleType, FunctionType, BuiltinFunctionType, MethodType, partial, tuple, frozenset,
+    MappingProxyType, SimpleNamespace,
+)  # fmt: skip
+"""Other types whose objects a fingerprint tells apart."""
+_EXEMPTION: Final = "keep_snapshots"
+"""The attribute in which a class names its own fingerprint."""
+_LOGGING_PACKAGES: Final = ("logging", "loguru", "structlog", "warnings")
 _CONSTRUCTORS: Final = ("__new__", "__init__", "__post_init__")
 _PACKAGE: Final = "aegis_cluster"
 _NO_PACKAGE: Final = ""
@@ -102,29 +118,21 @@ def fingerprint(value: object, reach: FingerprintScope, holders: tuple[type, ...
 
     holders: classes of this package whose objects hold functions of the application.
     """
-    return VERSION + _digest(value, reach, holders, None)
+    return VERSION + Walker.digest_of(value, reach, holders, None)
 
 
-def is_comparable(stored: str) -> bool:
-    """Whether a stored fingerprint was computed as this program would."""
-    return stored.startswith(VERSION)
-
-
-def _digest(
-    value: object, reach: FingerprintScope, holders: tuple[type, ...], package: str | None
-) -> str:
-    usage = _Usage()
-    while True:  # a walk may learn late how an earlier value is used
-        known = len(usage)
-        digest = _Walker(reach, holders, usage, package).digest(value)
-        if len(usage) == known:
-            return digest
+def methods_of(owner: object, *names: str) -> list[object]:
+    """Return what to fingerprint for some methods of an object. A decorator hides which other
+    methods they call, so then it is the whole object."""
+    methods = [getattr(owner, name, None) for name in names]
+    hidden = (each for each in methods if each is not None and not _is_plain_method(each))
+    return [*methods, *(owner for each in hidden if hasattr(each, "__wrapped__"))]
 
 
 @lru_cache(maxsize=1024)
-def _library_digest(function: FunctionType) -> str:
+def _library_digest(digest_of: Callable[..., str], function: FunctionType) -> str:
     """A library is large, and does not change while a program runs."""
-    return _digest(function, FingerprintScope.LIBRARIES, (), _NO_PACKAGE)
+    return digest_of(function, FingerprintScope.LIBRARIES, (), _NO_PACKAGE)
 
 
 @dataclass
@@ -133,12 +141,13 @@ class _Usage:
     `id`."""
 
     attributes: set[str] = field(default_factory=set)
+    keywords: set[str] = field(default_factory=set)
     assigned: set[tuple[int, str]] = field(default_factory=set)
     mutated: set[int] = field(default_factory=set)
     iterated: set[int] = field(default_factory=set)
 
     def __len__(self) -> int:
-        return len(self.attributes) + len(self.assigned) + len(self.mutated) + len(self.iterated)
+        return sum(map(len, vars(self).values()))
 
 
 class _Variable(NamedTuple):
@@ -153,7 +162,7 @@ class _Variable(NamedTuple):
         return id(self.owner), self.name
 
 
-class _Walker:
+class Walker:
     """One pass over a value and all that it uses.
 
     package: the application's, which may be installed like a library; None: that of the value.
@@ -169,6 +178,17 @@ class _Walker:
         """Each with its value, which must stay alive to keep its `id`."""
         self._package = package
         self._depth = 0
+
+    @classmethod
+    def digest_of(
+        cls, value: object, reach: FingerprintScope, holders: tuple[type, ...], package: str | None
+    ) -> str:
+        usage = _Usage()
+        while True:  # a walk may learn late how an earlier value is used
+            known = len(usage)
+            digest = cls(reach, holders, usage, package).digest(value)
+            if len(usage) == known:
+                return digest
 
     def digest(self, value: Any) -> str:
         if (text := _text_of(value)) is not None:
@@ -189,7 +209,9 @@ class _Walker:
     def _parts(self, value: Any) -> Iterable[object]:
         if is_a(value, FunctionType):
             return (
-                [_library_digest(value)] if self._is_library(value) else self._function(value, {})
+                [_library_digest(self.digest_of, value)]
+                if self._is_library(value)
+                else self._function(value, {})
             )
         if is_a(value, MethodType):
             return self._call(value.__func__, (value.__self__,), {})
@@ -197,7 +219,8 @@ class _Walker:
             given = (*value.args, *map(tuple, sorted(value.keywords.items())))
             return [*self._call(value.func, value.args, value.keywords), *self._all(given)]
         if is_a(value, BuiltinFunctionType):
-            return [value.__qualname__, self.digest(value.__self__)]
+            is_method = not is_a(value.__self__, ModuleType)
+            return [value.__name__, self.digest(value.__self__)] if is_method else [_public(value)]
         if is_a(value, Enum):
             return [value.name, self.digest(value.value), *self._object(value)]
         if is_a(value, (tuple, frozenset, MappingProxyType, *_MUTABLE)):
@@ -270,17 +293,109 @@ class _Walker:
     def _function(self, function: FunctionType, given: Mapping[str, Any]) -> list[object]:
         if not self._is_followed(function):
             is_ours = package_of(function) == _PACKAGE  # a release may rename it
-            names = [] if is_ours else [function.__qualname__]
+            names = [] if is_ours else [self._name_of(function)]
             return [*names, *self._held(cells_of(function).values())]
+        with self._within(function):
+            return self._code(function, given)
+
+    def _name_of(self, function: FunctionType) -> str:
+        return f"{package_of(function)}.{function.__code__.co_name}"  # `wraps` replaces its names
+
+    def _code(self, function: FunctionType, given: Mapping[str, Any]) -> list[object]:
+        code = function.__code__
+        outline = outline_of(code, code.co_filename, _loggers_of(function))
+        if outline is None:
+            imports = (self._imported(function, each) for each in _imports_in(code))
+            modules = self._all(variable.value for variable in imports)
+            return [sys.implementation.cache_tag, *self._bytecode(function, given), *modules]
+        self._usage.attributes |= outline.attributes
+        self._usage.keywords |= outline.keywords
+        variables = self._local_variables(function, given)
+        parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+        # Which parameter has which name matters only to callers that name them.
+        words: list[object] = [name * (name in self._usage.keywords) for name in parameters]
+        for word in outline.words:
+            words += [word] if isinstance(word, str) else self._value(function, word, variables)
+        return words
+
+    def _value(
+        self, function: FunctionType, name: Name, local_variables: Mapping[str, _Variable]
+    ) -> list[str]:
+        """Describe what a name stands for. Only a value that cannot be described keeps its name."""
+        reference = name.reference
+        first, *attributes = reference.path
+        if name.imported:
+            variable: _Variable | None = self._imported(function, name.imported)
+        elif reference.is_global:
+            variable = self._global_variable(function, first)
+        else:
+            variable = local_variables.get(first)
+        if variable is None:
+            is_parameter = not reference.is_global and first not in function.__code__.co_freevars
+            words = [] if is_parameter else [first]
+        else:
+            if variable.value is _ABSENT and reference.is_global:
+                variable = variable._replace(value=vars(builtins).get(first, _ABSENT))
+            variable, attributes = self._resolve(variable, reference)
+            variable, attributes = self._callee(variable, attributes)
+            words = self._described(variable, reference)
+        self._usage.attributes.update(attributes)
+        return [*words, *(f".{attribute}" for attribute in attributes)]
+
+    def _described(self, variable: _Variable, reference: Reference) -> list[str]:
+        value = variable.value
+        if variable.key in self._usage.assigned or value is _ABSENT:
+            return [variable.name]
+        if reference.use is Use.MUTATE and array_contents(value) is not None:
+            self._usage.mutated.add(id(value))
+        is_known = (
+            self._is_followed(value)
+            or is_a(value, (*_TRANSPARENT, *_MUTABLE, *_PRINTABLE, *_ATTRIBUTES))
+            or "__wrapped__" in namespace_of(value)
+            or array_contents(value) is not None
+        )
+        is_named = id(value) in self._usage.mutated or not is_known
+        return [*[variable.name] * is_named, self.digest(value)]
+
+    def _callee(self, variable: _Variable, attributes: list[str]) -> tuple[_Variable, list[str]]:
+        """Go on to a method of the application's object, or to a function of a library's module."""
+        owner = variable.value
+        if not attributes or variable.key in self._usage.assigned or owner is _ABSENT:
+            return variable, attributes
+        name, *rest = attributes
+        if is_a(owner, ModuleType):
+            member = namespace_of(owner).get(name)
+            if is_a(member, ModuleType) or (callable(member) and not _is_installed(owner)):
+                return self._callee(_Variable(owner, name, member), rest)
+        elif self._reach > FingerprintScope.OWN_CODE and self._is_followed(owner):
+            bases = (base for base in class_of(owner).__mro__ if name in vars(base))
+            member = _bound(vars(next(bases, object)).get(name), owner)
+            if _is_plain_method(member) and self._is_followed(member.__func__):
+                return _Variable(owner, name, member), rest
+        return variable, attributes
+
+    def _imported(self, function: FunctionType, imported: Import) -> _Variable:
+        """Run an import of a function, as its first call would. Those of libraries are many, and
+        often optional."""
+        self._usage.attributes.update(imported.names)
+        module = _ABSENT
+        is_library = _is_installed(function) and self._package != package_of(function)
+        if self._reach > FingerprintScope.OWN_CODE and not is_library:
+            with suppress(Exception):  # the function reports or handles it
+                module = __import__(
+                    imported.module, function.__globals__, None, imported.names, imported.level
+                )
+        return _Variable(module, imported.module, module)
+
+    def _bytecode(self, function: FunctionType, given: Mapping[str, Any]) -> list[object]:
         summary = summary_of(function.__code__)
         self._usage.attributes |= summary.attributes
-        with self._within(function):
-            variables = self._variables(function, summary.references, given)
-            values = [
-                (number, self.digest(variable.value))
-                for number, variable in variables.items()
-                if variable.key not in self._usage.assigned and variable.value is not _ABSENT
-            ]
+        variables = self._variables(function, summary.references, given)
+        values = [
+            (number, self.digest(variable.value))
+            for number, variable in variables.items()
+            if variable.key not in self._usage.assigned and variable.value is not _ABSENT
+        ]
         return [summary.text, *values]
 
     def _variables(
@@ -296,7 +411,7 @@ class _Walker:
             else:
                 variable = self._global_variable(function, name)
             if variable is not None:
-                variables[number] = self._resolve(variable, reference)
+                variables[number], _ = self._resolve(variable, reference)
         return variables
 
     def _local_variables(
@@ -321,8 +436,9 @@ class _Walker:
             return None
         return _Variable(function.__globals__, name, function.__globals__.get(name, _ABSENT))
 
-    def _resolve(self, variable: _Variable, reference: Reference) -> _Variable:
-        """Follow a reference's attributes as far as they are plain values, and record its use."""
+    def _resolve(self, variable: _Variable, reference: Reference) -> tuple[_Variable, list[str]]:
+        """Follow a reference's attributes as far as they are plain values, and record its use.
+        Also returns the other attributes."""
         remaining = list(reference.path[1:])
         while remaining and variable.key not in self._usage.assigned:
             if (attribute := self._attribute(variable.value, remaining[0])) is None:
@@ -339,7 +455,7 @@ class _Walker:
             self._usage.mutated.add(id(variable.value))
         elif reference.use is Use.ITERATE and is_a(variable.value, (dict, MappingProxyType)):
             self._usage.iterated.add(id(variable.value))
-        return variable
+        return variable, remaining
 
     def _attribute(self, owner: Any, name: str) -> _Variable | None:
         """Return an attribute, unless its value depends on the whole owner, as a method's does."""
@@ -395,8 +511,16 @@ class _Walker:
             is_holder = is_a(value, self._holders) or (callable(value) and not is_a(value, type))
             fields = fields_of(value) if is_holder else {}
             return [*self._held(fields[name] for name in sorted(fields))]
-        wrapped = None if is_a(value, type) else namespace_of(value).get("__wrapped__")
-        return [class_of(value).__name__, self.digest(wrapped)]
+        return self._library_object(value)
+
+    def _library_object(self, value: Any) -> list[object]:
+        if is_a(value, type):
+            return [_public(value)]
+        if id(value) not in self._usage.mutated and (contents := array_contents(value)):
+            return [*self._all(contents)]
+        wrapped = namespace_of(value).get("__wrapped__")
+        name = value.__name__ if type(value).__name__ == "ufunc" else None
+        return [type(value).__name__, name, self.digest(wrapped)]
 
     def _class_or_instance(self, value: Any) -> list[object]:
         kind = class_of(value)
@@ -405,7 +529,7 @@ class _Walker:
         followed = [base for base in bases if self._is_followed(base)]
         # A library's base class may call any method, and read any field.
         is_open = followed != bases and not issubclass(kind, Enum)
-        parts: list[object] = [kind.__name__, *self._all(model_defaults(kind))]
+        parts: list[object] = [kind.__name__, *self._all(self._declared(kind))]
         if not is_class and not is_a(value, Enum):
             fields = fields_of(value)
             is_record = is_open or hasattr(kind, "__dataclass_fields__")
@@ -420,8 +544,28 @@ class _Walker:
                 and (is_class or name not in _CONSTRUCTORS)
                 and not is_a(member, kind)
             }
-            parts += self._members(kind, members)
+            parts += self._class_members(kind, members)
         return parts
+
+    def _declared(self, kind: type) -> list[Any]:
+        return [*model_defaults(kind), *generated_fields(kind)]
+
+    def _class_members(self, kind: type, members: Mapping[str, Any]) -> list[tuple[str, str]]:
+        """The names of private methods count only where some code names them."""
+        written = {
+            name: member
+            for name, member in members.items()
+            if name != _EXEMPTION and not is_generated(member)
+            if callable(member) or not (issubclass(kind, Enum) and name.endswith("_"))
+        }
+        helpers = {
+            name
+            for name, member in written.items()
+            if is_a(member, MethodType) and not name.endswith("__")
+            if name.startswith("_") and not self._is_named(name)
+        }
+        found = self._members(kind, written)
+        return sorted(("" if name in helpers else name, digest) for name, digest in found)
 
     def _is_used(self, name: str, member: object, *, is_open: bool) -> bool:
         """Whether an attribute of a class may influence the result."""
@@ -466,3 +610,44 @@ def _bound(member: Any, owner: Any) -> Any:
     if is_a(member, FunctionType) and not is_a(owner, type):
         return MethodType(member, owner)
     return member
+
+
+def _public(value: Any) -> str:
+    """Return the name of a library's function or class, without the modules within its package."""
+    package = str(value.__module__).partition(".")[0].lstrip("_")
+    return f"{package}.{value.__name__}"
+
+
+def _is_installed(value: Any) -> bool:
+    return origin_of(value) is Origin.INSTALLED
+
+
+def _loggers_of(function: FunctionType) -> frozenset[str]:
+    """Return the variables of a function through which it only writes a log."""
+    scope = ChainMap(cells_of(function), function.__globals__, {"print": print})
+    return frozenset(
+        name
+        for name in _names_in(function.__code__)
+        if (value := scope.get(name)) is print
+        or is_a(value, (logging.Logger, logging.LoggerAdapter))
+        or package_of(value) in _LOGGING_PACKAGES
+    )
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    yield from (*code.co_names, *code.co_freevars)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names_in(constant)
+
+
+def _imports_in(code: CodeType) -> Iterator[Import]:
+    """Yield the imports of a function without a source."""
+    instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+    for level, names, module in zip(instructions, instructions[1:], instructions[2:], strict=False):
+        if module.opname == "IMPORT_NAME":
+            yield Import(module.argval, names.argval or (), level.argval, ())
+
+
+def _is_plain_method(value: Any) -> bool:
+    return is_a(value, MethodType) and "__wrapped__" not in namespace_of(value.__func__)

@@ -73,6 +73,8 @@ class StoredConnector(msgspec.Struct, frozen=True):
     snapshots: dict[str, bool] = {}
     are_requested: bool = False
     archives: tuple[str, ...] = ()
+    replaced: tuple[str, ...] = ()
+    accepted: tuple[str, ...] = ()
 
 
 class ConnectorPlanner(Planner):
@@ -173,15 +175,22 @@ class ConnectorPlanner(Planner):
         return None, self._decide(StoredConnector("", old), catalog)
 
     def _decide(self, stored: StoredConnector, catalog: Catalog | None = None) -> Decision:
-        if stored.definition == self.current:
-            return Decision(self.name, archives={*stored.archives})
+        last = Decision(
+            self.name,
+            archives={*stored.archives},
+            replaced=stored.replaced,
+            accepted={*stored.accepted},
+        )
+        old = stored.definition.renewed(self._tables)
+        if old == self.current:
+            return last
         return decide(
             self.name,
-            stored.definition,
+            old,
             self.current,
             self._tables,
             catalog,
-            stored.archives,
+            last,
             may_start_over=getattr(self._source, "may_start_over", False),
         )
 
@@ -254,9 +263,7 @@ class ConnectorEdits:
                 f"The connector of {name} cannot start. {' '.join(decision.refusals)}"
             )
         self._stored = stored
-        if stored is not None and (
-            decision.is_undecided or stored.definition == self._planner.current
-        ):
+        if stored is not None and stored.definition == self._planner.current:
             self._next = stored
             return decision
         snapshots = dict(stored.snapshots if stored else {})
@@ -269,6 +276,8 @@ class ConnectorEdits:
             snapshots,
             are_requested=bool(stored and stored.are_requested and not decision.snapshots),
             archives=tuple(sorted(decision.archives)),
+            replaced=decision.replaced,
+            accepted=tuple(sorted(decision.accepted)),
         )
         return decision
 

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from aegis_cluster.cdc.edits.selections import Selection, listed
+from aegis_cluster.cdc.edits.selections import Selection, listed, lower_revision
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.names import is_table, normalize_case
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.source import NEW_FEED_ADVICE
 from aegis_cluster.cdc.table_choice import TableChoice
-from aegis_cluster.client.plans import PartPlan, changed_settings
+from aegis_cluster.client.plans import PartPlan, changed_settings, short_id, with_replaced
 from aegis_cluster.schemas.catalog import NOT_CHOSEN, SQLITE
 
 if TYPE_CHECKING:
@@ -68,6 +68,14 @@ class ConnectorDefinition(msgspec.Struct, frozen=True):
         matching = (selection for name, selection in self.settings if is_table(table, [name]))
         return next(matching, Selection())
 
+    def renewed(self, configs: Mapping[str, CDCConfig]) -> ConnectorDefinition:
+        """Return it with the present fingerprints where release 0.7 has seen the same functions."""
+        settings = tuple(
+            (name, selection.renewed(configs[name]) if name in configs else selection)
+            for name, selection in self.settings
+        )
+        return ConnectorDefinition(self.source, settings)
+
 
 class KnownTable(NamedTuple):
     """A table of the database. Without a catalog, only names and patterns are known.
@@ -86,14 +94,16 @@ class KnownTable(NamedTuple):
 class Decision:
     """snapshots: the tables to read again, each with whether a truncate comes first.
     archives: the tables whose copies may have rows that the source has deleted.
-    is_undecided: only functions have changed, and the rows keep the results of the old ones.
+    replaced: the versions of tables' settings that edits of functions have replaced.
+    accepted: the tables for which `accept_loss=True` has been used up.
     """
 
     feed: str
     snapshots: dict[str, bool] = field(default_factory=dict)
     new_tables: list[str] = field(default_factory=list)
     archives: set[str] = field(default_factory=set)
-    is_undecided: bool = False
+    replaced: tuple[str, ...] = ()
+    accepted: set[str] = field(default_factory=set)
     changes: list[str] = field(default_factory=list)
     actions: list[str] = field(default_factory=list)
     losses: list[str] = field(default_factory=list)
@@ -121,18 +131,20 @@ def decide(
     new: ConnectorDefinition,
     configs: Mapping[str, CDCConfig],
     catalog: Catalog | None,
-    archives: Collection[str] = (),
+    last: Decision,
     *,
     may_start_over: bool = False,
 ) -> Decision:
     """Compare two definitions of a connector.
 
-    configs: the new settings, for their `on_edit` and `accept_loss`.
+    configs: the new settings, for their `on_edit` and their exemptions.
     catalog: that of the feed, as the old version has stored it.
-    archives: those of the last decision.
+    last: has what the last decision has left for later ones.
     may_start_over: the source has `on_lost_slot="snapshot"`.
     """
-    decision = Decision(feed, archives={*archives})
+    decision = Decision(
+        feed, archives={*last.archives}, replaced=last.replaced, accepted={*last.accepted}
+    )
     _compare_sources(decision, old.source, new.source, may_start_over=may_start_over)
     for table in _known_tables(old, new, catalog):
         name = table.source.full_name
@@ -149,7 +161,7 @@ def decide(
             matching = (config for key, config in configs.items() if is_table(table.source, [key]))
             before, now = (definition.selection_of(table.source) for definition in (old, new))
             _TableEdit(table, before, now, next(matching, CDCConfig())).add_to(decision)
-    decision.is_undecided &= not decision.snapshots and old.source == new.source
+
     return decision
 
 
@@ -247,11 +259,16 @@ class _TableEdit:
         self._old = old
         self._new = new
         self._config = config
-        self._has_edited_function = bool(new.edited_masks(old)) or new.has_edited_where(old)
-        rebuilds = config.on_edit == "rebuild"
-        self._masks = new.changed_masks(old) + new.edited_masks(old) * rebuilds
+        self._edit = new.edit_since(old)
+        self._is_kept = config.keep == self._edit
+        self._is_revised = new.revision > old.revision and not self._is_kept
+        # A higher revision stands for edits that no fingerprint shows.
+        masks = [*new.mask_functions] if self._is_revised else new.edited_masks(old)
+        has_other_where = new.where is not None if self._is_revised else new.has_edited_where(old)
+        self._has_edited_function = not self._is_kept and (bool(masks) or has_other_where)
+        self._masks = [*dict.fromkeys(new.changed_masks(old) + masks * (not self._is_kept))]
         self._has_other_rows = (old.where is None) != (new.where is None) or (
-            rebuilds and new.has_edited_where(old)
+            has_other_where and not self._is_kept
         )
 
     def add_to(self, decision: Decision) -> None:
@@ -269,13 +286,12 @@ class _TableEdit:
         )
         if not self._old.has_deletions:
             decision.archives.add(name)
-        if self._has_edited_function and self._config.on_edit != "rebuild":
-            decision.is_undecided = True
-            self._object(
-                decision,
-                f"A function in the settings of {name} has changed, and earlier rows keep the"
-                " results of the old one. To read them again, set on_edit='rebuild'.",
-            )
+        if refusal := self._refusal_of_version(decision):
+            decision.refusals.append(refusal)
+            return
+        if self._new.edited_masks(self._old) or self._new.has_edited_where(self._old):
+            old, new = (short_id(name, each.version) for each in (self._old, self._new))
+            decision.replaced = with_replaced(decision.replaced, old, new)
         if self._needs_rows or self._leftovers:
             self._read_again(decision)
         if unmasked := self._unmasked:
@@ -293,6 +309,20 @@ class _TableEdit:
                 " snapshot` for each table, for new readers."
             )
 
+    def _refusal_of_version(self, decision: Decision) -> str:
+        old, new = self._old, self._new
+        if new.revision < old.revision:
+            return lower_revision(f"the settings of {self._name}", new.revision, old.revision)
+        is_replaced = short_id(self._name, new.version) in decision.replaced
+        may_rebuild = self._is_revised or not (is_replaced or self._config.on_edit == "refuse")
+        if may_rebuild or not self._has_edited_function:
+            return ""
+        why = "has been replaced by a later version" if is_replaced else "has changed"
+        return (
+            f"A function in the settings of {self._name} {why}. To read the rows again, set"
+            f" revision={old.revision + 1} there. If they are still right, set keep={self._edit!r}."
+        )
+
     def _read_again(self, decision: Decision) -> None:
         name = self._name
         if not self._new.has_snapshots:
@@ -304,21 +334,27 @@ class _TableEdit:
         leftovers = self._leftovers
         if lost and not leftovers and self._masks:
             leftovers = f"the earlier values of {listed(self._masks)} in those rows"
-        empties = bool(leftovers) and (not lost or self._config.accept_loss)
+        is_unused = name not in decision.accepted
+        accepts = self._config.accept_loss in (self._edit, is_unused or self._edit)
+        empties = bool(leftovers) and (not lost or accepts)
+        keep = f"To leave them as they are, set keep={self._edit!r}."
         if leftovers and not empties:
             text = (
-                f"No snapshot can bring back {lost}. So the table is not emptied, and its mirrors"
-                f" keep {leftovers}. To empty it all the same, set accept_loss in its settings."
+                f"No snapshot can bring back {lost}. If the table is not emptied, its mirrors keep"
+                f" {leftovers}. To empty it all the same, set accept_loss={self._edit!r} in its"
+                " settings."
             )
             if self._would_repeat_rows:
                 decision.refusals.append(text)
-            else:
-                self._object(decision, text)
-        elif not leftovers and not self._new.has_snapshots:
-            text = (
-                f"The settings of {name} leave out snapshots, so its earlier rows stay as they are."
+            elif not self._is_kept:
+                decision.refusals.append(f"{text} {keep}")
+        elif not (leftovers or self._new.has_snapshots or self._is_kept):
+            decision.refusals.append(
+                f"The settings of {name} leave out snapshots, so its earlier rows cannot get the"
+                f" edit. {keep}"
             )
-            self._object(decision, text)
+        if empties and lost:
+            decision.accepted.add(name)
         if empties:
             decision.snapshots[name] = True
             decision.archives.discard(name)
@@ -327,9 +363,6 @@ class _TableEdit:
         elif self._needs_rows and self._new.has_snapshots:
             decision.snapshots[name] = False
             decision.actions.append(f"take a new snapshot of {name}")
-
-    def _object(self, decision: Decision, text: str) -> None:
-        (decision.refusals if self._config.on_edit == "refuse" else decision.warnings).append(text)
 
     @property
     def _needs_rows(self) -> bool:
@@ -340,7 +373,13 @@ class _TableEdit:
         )
         has_more_changes = bool({*new.operations} - {*old.operations} & {"insert", "update"})
         has_more_rows = self._has_other_rows or new.has_snapshots > old.has_snapshots
-        return bool(self._masks) or has_more_columns or has_more_changes or has_more_rows
+        return (
+            self._is_revised
+            or bool(self._masks)
+            or has_more_columns
+            or has_more_changes
+            or has_more_rows
+        )
 
     @property
     def _leftovers(self) -> str:

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint, is_comparable
+from aegis_cluster.basics.fingerprints.upgrades import renewed
+from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint
 from aegis_cluster.cdc.events import Operation
-from aegis_cluster.client.plans import changed_settings
+from aegis_cluster.client.plans import changed_settings, short_id
 from aegis_cluster.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ class Selection(msgspec.Struct, frozen=True):
     mask_functions: dict[str, str] = {}
     where: str | None = None
     snapshot: bool = True
+    revision: int = 0
 
     @classmethod
     def of(cls, config: CDCConfig) -> Selection:
@@ -43,7 +45,25 @@ class Selection(msgspec.Struct, frozen=True):
             {name: _fingerprint(mask) for name, mask in masks if not isinstance(mask, str)},
             None if config.where is None else _fingerprint(config.where),
             bool(config.snapshot),
+            config.revision,
         )
+
+    def renewed(self, config: CDCConfig) -> Selection:
+        """Return it with the present fingerprints where release 0.7 has seen the same functions."""
+        scope = FingerprintScope.APPLICATION
+        functions = {
+            name: renewed(stored, config.masks.get(name), scope)
+            for name, stored in self.mask_functions.items()
+        }
+        where = self.where and renewed(self.where, config.where, scope)
+        return msgspec.structs.replace(self, mask_functions=functions, where=where)
+
+    @property
+    def version(self) -> str:
+        return short_id(as_json(self))
+
+    def edit_since(self, old: Selection) -> str:
+        return short_id(old.version, self.version)
 
     @property
     def has_snapshots(self) -> bool:
@@ -87,6 +107,7 @@ class Selection(msgspec.Struct, frozen=True):
             **{f"the mask of {name}": mask for name, mask in masks.items()},
             "where": self.where and "a function",
             "snapshot": self.snapshot,
+            "revision": self.revision,
         }
 
 
@@ -95,10 +116,7 @@ def _fingerprint(function: object) -> str:
 
 
 def _is_edited(old: str | None, new: str | None) -> bool:
-    """Fingerprints from another version of Python say nothing."""
-    if old is None or new is None:
-        return False
-    return is_comparable(old) and is_comparable(new) and old != new
+    return None not in (old, new) and old != new
 
 
 def as_json(value: msgspec.Struct) -> Definition:
@@ -116,3 +134,10 @@ def from_json(saved: Definition, kind: type[T]) -> T:
 
 def listed(names: Iterable[str]) -> str:
     return ", ".join(names)
+
+
+def lower_revision(what: str, revision: int, stored: int) -> str:
+    return (
+        f"This is revision {revision} of {what}, but revision {stored} has run. Run that one. To go"
+        f" back on purpose, give this version revision={stored + 1}."
+    )

@@ -7,7 +7,7 @@ set back, and the changes that an earlier selection has delivered are passed ove
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -17,11 +17,17 @@ import msgspec
 from aegis_cluster.cdc.control_topic import load, newest, sent_at, store
 from aegis_cluster.cdc.edits.connector import feed_if_any
 from aegis_cluster.cdc.edits.groups import MemberLabel, has_rival, living_member, members_of
-from aegis_cluster.cdc.edits.selections import Selection, as_json, from_json, listed
+from aegis_cluster.cdc.edits.selections import Selection, as_json, from_json, listed, lower_revision
 from aegis_cluster.cdc.names import covers, is_table
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.message import Offset, now_ms
-from aegis_cluster.client.plans import Definition, PartPlan, Planner, changed_settings
+from aegis_cluster.client.plans import (
+    Definition,
+    PartPlan,
+    Planner,
+    changed_settings,
+    with_replaced,
+)
 from aegis_cluster.client.read.consumer_group import resolved
 from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.errors import ConfigError, Forbidden, GroupNotFound
@@ -56,6 +62,7 @@ class StoredSubscription(msgspec.Struct, frozen=True):
     rewind: the positions that the group is about to get.
     reset_ms: the time at which a start has last set the positions. A later reset is the user's,
         who wants all changes again.
+    replaced: the versions of the selection that edits have replaced.
     """
 
     feed: str
@@ -63,6 +70,7 @@ class StoredSubscription(msgspec.Struct, frozen=True):
     delivered: dict[str, Offsets] = {}
     rewind: Offsets = {}
     reset_ms: int = 0
+    replaced: tuple[str, ...] = ()
 
 
 class _Start(NamedTuple):
@@ -107,28 +115,37 @@ class SubscriptionPlanner(Planner):
         text = "Members with other settings are running. The start is refused until they stop."
         return replace(plan, warnings=(*plan.warnings, text))
 
-    def _decide(self, old: SubscriptionDefinition) -> tuple[PartPlan, list[str], bool]:
+    def _decide(
+        self, old: SubscriptionDefinition, replaced: Collection[str] = ()
+    ) -> tuple[PartPlan, list[str], bool]:
         """Return the plan, the tables to deliver from the start, and whether that repeats some."""
         new = self._current
         config = self._config
+        before = old.selection.renewed(config)
         changes = (
             *changed_settings({"tables": old.tables}, {"tables": new.tables}),
-            *new.selection.changes_since(old.selection),
+            *new.selection.changes_since(before),
         )
         plan = PartPlan(KIND, self.name, changes=changes)
-        if new.selection.changes_since(old.selection):
-            if config.on_edit == "rebuild":
+        if config.revision < before.revision:
+            text = lower_revision(
+                f"the subscription {self._group}", config.revision, before.revision
+            )
+            return replace(plan, refusals=(text,)), [], False
+        edit = new.selection.edit_since(before)
+        if new.selection != before and config.keep != edit:
+            may_rebuild = config.on_edit == "rebuild" and new.selection.version not in replaced
+            if may_rebuild or config.revision > before.revision:
                 actions = ("deliver all changes again, from `start`",)
                 plan = replace(plan, outcome="recomputed", actions=actions, reread=None)
                 return plan, [*new.tables], True
             text = (
                 f"The subscription {self._group} has got its earlier changes under other settings:"
-                f" {'; '.join(changes)}. To get them again, set on_edit='rebuild'. If these are two"
-                " subscriptions, give each its own name."
+                f" {'; '.join(changes)}. To get them again, give its CDCConfig"
+                f" revision={before.revision + 1}. To go on from its position, give it"
+                f" keep={edit!r}. If these are two subscriptions, give each its own name."
             )
-            if config.on_edit == "refuse":
-                return replace(plan, refusals=(text,)), [], False
-            plan = replace(plan, warnings=(text,))
+            return replace(plan, refusals=(text,)), [], False
         added = [name for name in new.tables if not covers(old.tables, name)]
         if added and config.start != Offset.LATEST:
             actions = (f"deliver the earlier changes of {listed(added)}, and repeat no others",)
@@ -148,9 +165,10 @@ class SubscriptionPlanner(Planner):
         now = stored.rewind or {n: max(0, at.offset) for n, at in positions.items()}
         was_reset = any(at.is_reset and at.time_ms > stored.reset_ms for at in positions.values())
         delivered = {} if was_reset and not stored.rewind else dict(stored.delivered)
-        plan, behind, repeats = self._decide(stored.definition)
+        plan, behind, repeats = self._decide(stored.definition, stored.replaced)
         if not plan.changes:
-            return _Start(plan, stored, msgspec.structs.replace(stored, delivered=delivered))
+            record = msgspec.structs.replace(stored, definition=self._current, delivered=delivered)
+            return _Start(plan, stored, record)
         for name in stored.definition.tables:
             delivered[name] = _latest([delivered.get(name, {}), now])
         if repeats:
@@ -158,7 +176,11 @@ class SubscriptionPlanner(Planner):
         rewind = stored.rewind
         if behind:
             plan, rewind = await self._rewound(engine, plan, behind, delivered, now)
-        record = StoredSubscription(record.feed, self._current, delivered, rewind, stored.reset_ms)
+        before = stored.definition.selection.renewed(self._config)
+        replaced = with_replaced(stored.replaced, before.version, self._current.selection.version)
+        record = StoredSubscription(
+            record.feed, self._current, delivered, rewind, stored.reset_ms, replaced
+        )
         return _Start(plan, stored, record)
 
     async def _rewound(
@@ -223,7 +245,7 @@ class SubscriptionPlanner(Planner):
         for text in (*plan.warnings, *plan.losses):
             log.warning("%s", text)
         for action in plan.actions:
-            log.warning("The subscription %s was edited, and will %s.", self._group, action)
+            log.info("The subscription %s was edited, and will %s.", self._group, action)
         self._record = record
         if record is not None and record != stored:
             await self._store(engine, record)

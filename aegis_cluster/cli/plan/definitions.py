@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 PYTHON: Final = sys.implementation.cache_tag
-"""Fingerprints of functions can be compared only within one version of Python."""
 
 
 class SavedPart(msgspec.Struct, frozen=True):

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
 import tempfile
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import redirect_stdout
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
 from aegis_cluster import StreamingEngine
 from aegis_cluster.cli.connection import connect
 from aegis_cluster.cli.loading import users_code
-from aegis_cluster.cli.plan.definitions import PYTHON, SavedDefinitions, SavedPart
+from aegis_cluster.cli.plan.definitions import SavedDefinitions, SavedPart
 from aegis_cluster.client.connection.dry_run import StartInDryRun, dry_run
+from aegis_cluster.client.outdated import collecting_lines
 from aegis_cluster.client.plans import PartPlan, Planner
 from aegis_cluster.errors import ConfigError, Misuse, TopicNotFound
 
@@ -55,8 +55,8 @@ def preview_on_cluster(
         except (ConfigError, Misuse, TopicNotFound) as error:  # a start would raise it too
             preview.plans.append(PartPlan(planner.kind, planner.name, refusals=(str(error),)))
 
-    created = _visit_parts(programs, partial(connect, bootstrap, timeout), plan, preview)
-    preview.plans = [_after_creating(created, plan) for plan in preview.plans]
+    _visit_parts(programs, partial(connect, bootstrap, timeout), plan, preview)
+
     return preview
 
 
@@ -84,11 +84,6 @@ def preview_offline(programs: Sequence[Program], saved: SavedDefinitions | None)
         " removed, and a part with another name does not take it over."
         for part in unmatched
     )
-    if saved is not None and saved.python != PYTHON:
-        preview.warnings.append(
-            f"The file was saved with {saved.python}, and this is {PYTHON}, so edits of functions"
-            " are not noticed. Save the deployed version with this Python."
-        )
     return preview
 
 
@@ -107,20 +102,25 @@ def _visit_parts(
     new_engine: Callable[[], StreamingEngine],
     visit: Callable[[Planner, StreamingEngine], Awaitable[None]],
     preview: Preview,
-) -> set[str]:
-    """Visit the planners of all programs. Return the topics that their starts would create."""
+) -> None:
+    """Visit the planners of all programs, which know the topics that the deployment creates."""
+
+    async def gather_topics(program: Program, engine: StreamingEngine) -> None:
+        for planner in (await program.find_parts(engine)).planners:
+            created.update(planner.creates)
 
     async def visit_program(program: Program, engine: StreamingEngine) -> None:
         found = await program.find_parts(engine)
         preview.warnings += found.warnings
         preview.notes += found.notes
+        created.update(topic for planner in found.planners for topic in planner.creates)
         for planner in found.planners:
-            created.update(planner.creates)
+            planner.coming = frozenset(created)
             with users_code(f"The {planner.kind} {planner.name}"):
                 await visit(planner, engine)
 
     # What the application prints must not get into the JSON.
-    with dry_run() as created, redirect_stdout(sys.stderr):
+    with dry_run() as created, collecting_lines() as lines, redirect_stdout(sys.stderr):
         for program in programs:
             try:
                 program.load()
@@ -129,30 +129,13 @@ def _visit_parts(
                     f"{program.name} starts its work when it is imported. Move that under"
                     ' `if __name__ == "__main__":`.'
                 ) from None
+        for program in programs[1:]:
+            program.run_loop(new_engine(), partial(gather_topics, program))
+        for program in programs:
             program.run_loop(new_engine(), partial(visit_program, program))
-    return created
-
-
-def _after_creating(topics: Collection[str], plan: PartPlan) -> PartPlan:
-    """A part is not rejected for lack of a topic that the deployment itself creates."""
-    remarks = (*plan.refusals, *plan.warnings)
-    missing = [topic for topic in sorted(topics) if any(_misses(text, topic) for text in remarks)]
-    if not missing:
-        return plan
-
-    def others(texts: Sequence[str]) -> tuple[str, ...]:
-        return tuple(text for text in texts if not any(_misses(text, topic) for topic in missing))
-
-    action = f"It starts once the deployment has created {', '.join(missing)}."
-    return replace(
-        plan,
-        outcome="kept" if plan.is_new or plan.reread == 0 else "recomputed",
-        actions=(*plan.actions, action),
-        refusals=others(plan.refusals),
-        warnings=others(plan.warnings),
-    )
-
-
-def _misses(text: str, topic: str) -> bool:
-    name = f"'?{re.escape(topic)}'?"
-    return re.search(rf"no topic {name}\. |topic {name}(, which)? does not exist", text) is not None
+    if lines:
+        preview.plans.append(
+            PartPlan(
+                "program", ", ".join(p.name for p in programs), refusals=(*dict.fromkeys(lines),)
+            )
+        )

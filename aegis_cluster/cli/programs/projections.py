@@ -43,7 +43,8 @@ class ProjectOptions:
     store: str | None
     on_error: Literal["stop", "skip", "dead_letter"]
     dead_letter: str | None
-    on_edit: Literal["warn", "rebuild", "refuse"]
+    on_edit: Literal["rebuild", "refuse"] | None
+    keep: tuple[str, ...]
     topic: str | None
     as_json: bool
 
@@ -122,6 +123,7 @@ class ProjectionsProgram(Program):
             on_error=options.on_error,
             dead_letter=options.dead_letter,
             on_edit=options.on_edit,
+            keep=options.keep,
         )
 
     async def _store(self, engine: StreamingEngine) -> EventStore:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from aegis_cluster.client.plans import short_id
 from aegis_cluster.client.subscriptions.descriptions import (
     RULE_OF,
     PersistentConfig,
@@ -65,10 +66,10 @@ class QueueDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Selection(NamedTuple):
-    """The messages that a consumer takes, in words, and its `on_edit` for a change of that."""
+    """The messages that a consumer takes, in words, and the edit of that which it accepts."""
 
     text: str
-    on_edit: str
+    keep: str | None
 
 
 class OptionChanges(NamedTuple):
@@ -143,20 +144,18 @@ class DeclaredQueue:
         )
         return OptionChanges(changed, overridden, [], error if changed else None)
 
-    def selection_edit(self, before: QueueDefinition) -> str:
-        """Return what a changed selection means for earlier messages; empty if it is the same."""
+    def selection_refusal(self, before: QueueDefinition) -> str:
+        """Return why a changed selection is refused; empty if it is the same, or accepted."""
         if self.selection is None or before.selection in ("", self.selection.text):
+            return ""
+        if (edit := short_id(before.selection, self.selection.text)) == self.selection.keep:
             return ""
         return (
             f"Subscription {self.name} of {self.topic} has selected {before.selection}, and now"
-            f" selects {self.selection.text}. Earlier events that it has left out are not"
-            " delivered. `aegis queue reset` delivers all events again. If these are two"
-            " subscriptions, give each its own name."
+            f" selects {self.selection.text}, so it would never get the earlier events that it has"
+            " left out. To get all events, give it another name. To go on from its position, add"
+            f" keep={edit!r}."
         )
-
-    @property
-    def refuses_edits(self) -> bool:
-        return self.selection is not None and self.selection.on_edit == "refuse"
 
     def mismatch_in_words(self, changed: Mapping[str, str]) -> str:
         options = ", ".join(changed.values())

@@ -49,10 +49,8 @@ async def open_queue(
     changed = {name: text for name, text in changes.changed.items() if name not in inherited}
     if changed and changes.error is not None:
         raise changes.error
-    if edit := declared.selection_edit(before):
-        if declared.refuses_edits:
-            raise ConfigError(edit, key="on_edit")
-        log.warning("%s", edit)
+    if refusal := declared.selection_refusal(before):
+        raise ConfigError(refusal, key="keep")
     if changed:
         log.warning("%s They are updated.", declared.mismatch_in_words(changed))
     for warning in changes.warnings:

@@ -58,7 +58,7 @@ class QueuePlanner(Planner):
         await cluster.refresh([declared.topic], session.deadline(None))
         if declared.topic not in cluster.metadata.topics:
             missing = f"The topic {declared.topic} does not exist. Create it before the start."
-            warnings = () if self.creates_topic else (missing,)
+            warnings = () if self.creates_topic or declared.topic in self.coming else (missing,)
             return PartPlan(self.kind, self.name, is_new=True, warnings=warnings)
         calls = SubscriptionCalls(cluster, declared.topic, declared.name)
         opened = await look_up(calls, session.deadline(None))
@@ -106,9 +106,9 @@ class QueuePlanner(Planner):
         if "keep_unfinished" in changes.changed and stored.keep_unfinished:
             warnings.append("Retention will delete old messages that are unfinished or failed.")
         refusals = [] if changes.error is None else [str(changes.error)]
-        if declared.selection and (edit := declared.selection_edit(before)):
+        if declared.selection and before.selection not in ("", declared.selection.text):
             texts.append(f"the selection was {before.selection} and is {declared.selection.text}")
-            (refusals if declared.refuses_edits else warnings).append(edit)
+            refusals += filter(None, [declared.selection_refusal(before)])
         is_updated = bool(changes.changed) and changes.error is None
         return PartPlan(
             self.kind,

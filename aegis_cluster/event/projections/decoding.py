@@ -1,8 +1,5 @@
-"""Records how the events in a projection's tables were decoded.
-
-The rule it protects: tables that have always had an upcaster, or keys, get no event without them.
-Other differences are only reported: applications add and edit upcasters all the time, mostly
-without another result, and their old and new versions run side by side."""
+"""Records by which code the tables of a projection were built, and how their events were
+decoded."""
 
 from __future__ import annotations
 
@@ -11,9 +8,12 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from aegis_cluster.basics.fingerprints import legacy
-from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint, is_comparable
+from aegis_cluster.basics.fingerprints.upgrades import fingerprint_07
+from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint, methods_of
+from aegis_cluster.client.plans import short_id
 
 if TYPE_CHECKING:
     from aegis_cluster.event.log import EventLog
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 _KEYS: Final = ""
 """Stands for `subject_keys` among the types of events. No type is empty."""
+_METHODS: Final = ("create", "apply", "key", "begin", "fold")
 _PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
@@ -40,6 +41,8 @@ class Decoding(msgspec.Struct, frozen=True):
     met: the types of all applied events, before and after each upcaster.
     fingerprints: by type. Release 0.5 drops them when it writes the record.
     code: the fingerprint of the projection's own functions; empty if it is not known.
+    replaced: the earlier versions of this revision, each by its `version`.
+    failed_at: the position at which the projection has stopped, because `apply` failed.
     """
 
     topic: str
@@ -49,6 +52,8 @@ class Decoding(msgspec.Struct, frozen=True):
     met: frozenset[str] = frozenset()
     fingerprints: dict[str, Fingerprints] = msgspec.field(default_factory=dict)
     code: str = ""
+    replaced: tuple[str, ...] = ()
+    failed_at: str | None = None
 
     @classmethod
     def of(cls, store: EventLog, projection: object = None) -> Decoding:
@@ -62,13 +67,36 @@ class Decoding(msgspec.Struct, frozen=True):
             )
         if store.subject_keys is not None:
             upcasters |= {_KEYS: ""}
-        code = "" if projection is None else _code_of(projection)
+        code = ""
+        if projection is not None:
+            parts = [*methods_of(projection, *_METHODS), *_selection_of(projection)]
+            code = fingerprint(parts, FingerprintScope.APPLICATION)
         needed = frozenset(upcasters)
         return cls(store.topic, upcasters, needed, fingerprints=fingerprints, code=code)
 
     @classmethod
     def read(cls, text: str) -> Decoding:
         return msgspec.json.decode(text, type=cls)
+
+    def renewed(self, current: Decoding, store: EventLog, projection: object) -> Decoding:
+        """Return it with the present fingerprints where release 0.7 has seen the same code."""
+        scope = FingerprintScope.APPLICATION
+        fingerprints = self.fingerprints | {
+            kind: current.fingerprints[kind]
+            for kind, stored in self.fingerprints.items()
+            if kind in store.upcasters and stored != current.fingerprints[kind]
+            if stored.application == fingerprint_07(store.upcasters[kind], scope)
+        }
+        code = self.code
+        if code not in ("", current.code):
+            methods = [getattr(projection, name, None) for name in _METHODS]
+            if code == fingerprint_07([*methods, *_selection_of(projection)], scope):
+                code = current.code
+        return replace(self, fingerprints=fingerprints, code=code)
+
+    @property
+    def version(self) -> str:
+        return short_id(self.code, {kind: it.application for kind, it in self.fingerprints.items()})
 
     def __str__(self) -> str:
         return msgspec.json.encode(self, order="sorted").decode()
@@ -100,43 +128,36 @@ class Decoding(msgspec.Struct, frozen=True):
                 return f"with another version of {_option(kind)}"
         return ""
 
-    def possible_difference(self, current: Decoding) -> str:
-        """How a store may read earlier events in another way; empty if it does not. That is no
-        reason to stop, since an application's values may differ between its processes."""
-        for kind in sorted(self.met & current.fingerprints.keys()):
-            stored = self._comparable(kind)
-            if stored is not None and stored.application != current.fingerprints[kind].application:
-                return f"with other constants or helpers of {_option(kind)}"
-        return ""
-
     def is_edited(self, current: Decoding) -> bool:
         """Whether the tables are known to come from other functions of the projection."""
-        return is_comparable(self.code) and self.code != current.code
+        return self.code not in ("", current.code)
 
     def _has_other_code(self, current: Decoding, kind: str) -> bool:
-        if (stored := self._comparable(kind)) is not None:
-            return stored.own_code != current.fingerprints[kind].own_code
-        return self.upcasters[kind] != current.upcasters[kind] and self.python == current.python
-
-    def _comparable(self, kind: str) -> Fingerprints | None:
-        stored = self.fingerprints.get(kind)
-        return stored if stored is not None and is_comparable(stored.own_code) else None
+        if kind in self.fingerprints:
+            return self.fingerprints[kind].application != current.fingerprints[kind].application
+        return self.upcasters[kind] != current.upcasters[kind]
 
     def joined(self, current: Decoding, coming: frozenset[str]) -> Decoding:
         """Return the record after a store without a `lack` has added events."""
         upcasters = self.upcasters | current.upcasters
         needed = self.needed | (current.needed & {_KEYS})
         fingerprints = self.fingerprints | current.fingerprints
-        code = self.code if is_comparable(self.code) else current.code
         met = self.met | coming
-        return Decoding(current.topic, upcasters, needed, current.python, met, fingerprints, code)
+        return Decoding(
+            current.topic,
+            upcasters,
+            needed,
+            current.python,
+            met,
+            fingerprints,
+            current.code,
+            self.replaced,
+        )
 
 
-def _code_of(projection: object) -> str:
-    functions = [getattr(projection, n, None) for n in ("create", "apply", "key", "begin", "fold")]
-    streams = getattr(projection, "streams", "*")
+def _selection_of(projection: object) -> list[str]:
     types = getattr(projection, "event_types", None) or ()
-    return fingerprint([*functions, streams, *sorted(types)], FingerprintScope.APPLICATION)
+    return [getattr(projection, "streams", "*"), *sorted(types)]
 
 
 def types_in(events: Iterable[Event], decoding: Decoding) -> frozenset[str]:

@@ -3,66 +3,107 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
+from aegis_cluster.client.plans import short_id
+from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.event.projections.base import Projection, StateProjection
 from aegis_cluster.event.projections.decoding import Decoding
 from aegis_cluster.event.target import note_name
 
 if TYPE_CHECKING:
     from aegis_cluster.client.plans import OnEdit
+    from aegis_cluster.event.projections.continuity import ProjectionContinuity
+    from aegis_cluster.event.projections.writer import ProjectionWriter
 
 HOW_TO_REBUILD: Final = "call `rebuild()`, or run `aegis event project` with --rebuild"
-_ADVICE: Final = f"increase `revision`, or {HOW_TO_REBUILD}."
 
 
 class EditVerdict(NamedTuple):
-    changes: tuple[str, ...]
-    rebuilds: bool = False
+    """action: `"accept"` keeps the tables, and records that they fit the present code."""
+
+    changes: tuple[str, ...] = ()
+    action: Literal["continue", "accept", "rebuild", "refuse"] = "continue"
     refusal: str = ""
-    warnings: tuple[str, ...] = ()
 
 
 class EditRules(NamedTuple):
     """The options of a projection's runner that decide about edits under the same revision."""
 
-    name: str
+    projection: Projection
     on_edit: OnEdit
-    strict_upcasters: bool
+    keep: list[str]
 
-    def judge(
-        self, stored: Decoding, current: Decoding, coming: frozenset[str], *, may_rebuild: bool
-    ) -> EditVerdict:
-        """Compare how the tables were built with the present code.
+    def changes(
+        self, stored: Decoding, current: Decoding, coming: frozenset[str]
+    ) -> tuple[str, ...]:
+        """Describe how the present code differs from that of the tables.
 
         coming: the types of the events that are to be applied next.
         """
-        lack = stored.lack(current, coming)
-        certain = lack or stored.difference(current, coming)
-        difference = certain or stored.possible_difference(current)
-        is_edited = stored.is_edited(current)
-        changes = ("its functions, streams or event types were edited",) * is_edited
-        changes += (f"the tables were built {difference}",) * bool(difference)
-        built = f"The tables of projection {self.name!r} were built"
-        other_store = f"{built} {difference}. Use the application's store. If that has changed,"
-        other_code = f"{built} by other code under the same revision. To apply all events again,"
-        # A store that lacks an upcaster or the keys would rebuild the tables from wrong events.
-        is_incomplete = bool((stored.met | coming) & stored.upcasters.keys() - {*current.upcasters})
-        has_other_upcasters = bool(certain) and not is_incomplete
-        rebuilds = self.on_edit == "rebuild" and (is_edited or has_other_upcasters)
-        if rebuilds and may_rebuild and not is_incomplete:
-            return EditVerdict(changes, rebuilds=True)
-        is_refused = has_other_upcasters and self.on_edit != "warn"
-        if lack or is_refused or (certain and self.strict_upcasters):
-            return EditVerdict(changes, refusal=f"{other_store} {_ADVICE}")
-        if is_edited and self.on_edit != "warn":
-            return EditVerdict(changes, refusal=f"{other_code} {_ADVICE}")
-        warnings = []
-        if difference:
-            warnings.append(f"{built} {difference}. If that changes their rows, {_ADVICE}")
-        if is_edited:
-            warnings.append(f"{other_code} {_ADVICE} With on_edit='rebuild', every edit does that.")
-        return EditVerdict(changes, warnings=tuple(warnings))
+        difference = stored.lack(current, coming) or stored.difference(current, coming)
+        changes = ("its functions, streams or event types were edited",) * stored.is_edited(current)
+        return changes + (f"the tables were built {difference}",) * bool(difference)
+
+    def judge(
+        self,
+        stored: Decoding,
+        current: Decoding,
+        coming: frozenset[str],
+        position: str,
+        obstacle: str,
+    ) -> EditVerdict:
+        """Decide for a start.
+
+        position: that of the tables.
+        obstacle: why they cannot be built again; empty if they can.
+        """
+        if not (changes := self.changes(stored, current, coming)):
+            return EditVerdict()
+        edit = short_id(stored.version, current.version, self.projection.revision)
+        if edit in self.keep and not stored.lack(current, coming):
+            return EditVerdict(changes, "accept")
+        remedy = f"To apply all events again, give it revision = {self.projection.revision + 1}."
+        # Such a store would rebuild the tables from wrong events.
+        lacking = (stored.met | coming) & stored.upcasters.keys() - current.upcasters.keys()
+        if lacking or stored.topic != current.topic:
+            why = f"Use the application's store, unless that has changed. {remedy}"
+        elif obstacle:
+            why = obstacle
+        elif self.on_edit == "refuse":
+            why = remedy
+        elif current.version in stored.replaced:
+            why = f"A later version has replaced this one. Run that one. {remedy}"
+        else:
+            return EditVerdict(changes, "rebuild")
+        if stored.failed_at == position and not stored.difference(current, coming):
+            return EditVerdict(changes, "accept")
+        refusal = (
+            f"Projection {self.projection.name!r} cannot go on: {', and '.join(changes)}. {why}"
+        )
+        if not stored.lack(current, coming):
+            refusal += f" If its rows are still right, give its runner keep={edit!r},"
+            refusal += f" or add --keep {edit}."
+        return EditVerdict(changes, "refuse", refusal)
+
+
+def lack_of_drop(projection: Projection, target: object) -> str:
+    """Return why a projection's tables cannot be replaced; empty if they can."""
+    has_drop = getattr(type(projection), "drop", Projection.drop) is not Projection.drop
+    if has_drop or not getattr(target, "rebuilds_in_place", True):
+        return ""
+    return f"{type(projection).__name__} needs a method `drop` to be rebuilt."
+
+
+async def obstacle_to_rebuild(
+    projection: Projection, target: object, continuity: ProjectionContinuity, position: str
+) -> str:
+    if await continuity.lacks_applied_events(Checkpoint.of(position)):
+        return (
+            "The store no longer has all events that the tables were built from. To do without"
+            f" their results, {HOW_TO_REBUILD}."
+        )
+    return lack_of_drop(projection, target)
 
 
 def lower_revision(name: str, revision: int, stored: int) -> str:
@@ -72,18 +113,17 @@ def lower_revision(name: str, revision: int, stored: int) -> str:
     )
 
 
-def renaming_refusal(
-    projection: Projection, decoding: Decoding, rows: Mapping[str, tuple[int, str]]
-) -> str:
+def renaming_refusal(writer: ProjectionWriter, rows: Mapping[str, tuple[int, str]]) -> str:
     """Return why a projection without a position may not begin; empty if it may.
 
     rows: the positions and notes of all projections in its target.
     """
+    projection, decoding = writer.projection, writer.decoding
     if isinstance(projection, StateProjection):  # its table is named after it
         return ""
     for name in rows:
         if (note := rows.get(note_name("decoding", name))) and name != projection.name:
-            other = Decoding.read(note[1])
+            other = writer.renewed(Decoding.read(note[1]))
             if (other.code, other.topic) == (decoding.code, decoding.topic):
                 return (
                     f"Projection {projection.name!r} has the same code as {name!r}, and would apply"

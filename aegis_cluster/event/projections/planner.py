@@ -11,10 +11,14 @@ import msgspec
 from aegis_cluster.client.plans import Definition, PartPlan, Planner, changed_settings
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.databases.names import name_of
-from aegis_cluster.event.projections.base import Projection
 from aegis_cluster.event.projections.continuity import ProjectionContinuity
 from aegis_cluster.event.projections.decoding import Decoding, types_in
-from aegis_cluster.event.projections.edits import lower_revision, renaming_refusal
+from aegis_cluster.event.projections.edits import (
+    lack_of_drop,
+    lower_revision,
+    obstacle_to_rebuild,
+    renaming_refusal,
+)
 from aegis_cluster.event.target import BuiltinTarget, Target, note_name
 from aegis_cluster.host.loop_thread import in_thread_to_end
 
@@ -29,6 +33,7 @@ class ProjectionPlanner(Planner):
         self._store = store
         self._target = target
         self._projection = writer.projection
+        self._writer = writer
         self._rules = writer.rules
         self._decoding = writer.decoding
         self._continuity = ProjectionContinuity(store, writer.projection)
@@ -39,10 +44,12 @@ class ProjectionPlanner(Planner):
         return {"revision": self._projection.revision, "decoding": decoding}
 
     def compare(self, saved: Definition) -> PartPlan:
-        stored = msgspec.convert(saved["decoding"], Decoding)
+        stored = self._writer.renewed(msgspec.convert(saved["decoding"], Decoding))
         # Any of the upcasters may have had events, and may get more.
         met = frozenset([*stored.upcasters, *self._decoding.upcasters])
-        return self._decide(saved["revision"], msgspec.structs.replace(stored, met=met), met)
+        stored = msgspec.structs.replace(stored, met=met)
+        obstacle = lack_of_drop(self._projection, self._target)
+        return self._decide(saved["revision"], stored, met, "", obstacle)
 
     async def plan(self, engine: Any) -> PartPlan:
         if not isinstance(self._target, BuiltinTarget):
@@ -58,8 +65,12 @@ class ProjectionPlanner(Planner):
         revision, position = progress
         checkpoint = Checkpoint.of(position)
         noted, note = rows.get(note_name("decoding", self.name), (None, ""))
-        stored = Decoding.read(note) if noted == revision else self._decoding
-        plan = self._decide(revision, stored, await self._coming_types(stored, checkpoint))
+        stored = self._writer.renewed(Decoding.read(note)) if noted == revision else self._decoding
+        coming = await self._coming_types(stored, checkpoint)
+        obstacle = await obstacle_to_rebuild(
+            self._projection, self._target, self._continuity, position
+        )
+        plan = self._decide(revision, stored, coming, str(checkpoint), obstacle)
         if plan.outcome == "recomputed":
             if (objection := await self._continuity.objection(progress)) is not None:
                 return replace(plan, actions=(), reread=0, refusals=(str(objection),))
@@ -69,7 +80,7 @@ class ProjectionPlanner(Planner):
         return plan
 
     async def _plan_first_start(self, rows: dict[str, tuple[int, str]]) -> PartPlan:
-        if refusal := renaming_refusal(self._projection, self._decoding, rows):
+        if refusal := renaming_refusal(self._writer, rows):
             return self._plan(is_new=True, refusals=(refusal,))
         action = f"Its tables are created in {name_of(self._target)}."
         plan = self._plan(is_new=True, actions=(action,))
@@ -79,29 +90,26 @@ class ProjectionPlanner(Planner):
         loss = f"It lacks the oldest events of {self._store.topic}, which retention has removed."
         return replace(plan, reread=await self._stored_events(), losses=(loss,) * has_lost)
 
-    def _decide(self, revision: int, stored: Decoding, coming: frozenset[str]) -> PartPlan:
+    def _decide(
+        self, revision: int, stored: Decoding, coming: frozenset[str], position: str, obstacle: str
+    ) -> PartPlan:
         projection = self._projection
         if revision != projection.revision:  # which may be part of the code's fingerprint
             stored = msgspec.structs.replace(stored, code="")
-        verdict = self._rules.judge(stored, self._decoding, coming, may_rebuild=True)
+        verdict = self._rules.judge(stored, self._decoding, coming, position, obstacle)
         changes = changed_settings({"revision": revision}, {"revision": projection.revision})
         plan = self._plan(changes=(*changes, *verdict.changes))
         if revision > projection.revision:
             return replace(
                 plan, refusals=(lower_revision(self.name, projection.revision, revision),)
             )
-        if revision < projection.revision or verdict.rebuilds:
-            if type(projection).drop is Projection.drop and not self._stages_rebuilds:
-                refusal = f"{type(projection).__name__} needs a method `drop` to be rebuilt."
+        if revision < projection.revision or verdict.action == "rebuild":
+            if refusal := lack_of_drop(projection, self._target):
                 return replace(plan, refusals=(refusal,))
             action = "Its tables are built again from all events."
             return replace(plan, outcome="recomputed", actions=(action,), reread=None)
         refusals = (verdict.refusal,) if verdict.refusal else ()
-        return replace(plan, refusals=refusals, warnings=verdict.warnings)
-
-    @property
-    def _stages_rebuilds(self) -> bool:
-        return not getattr(self._target, "rebuilds_in_place", True)
+        return replace(plan, refusals=refusals)
 
     async def _coming_types(self, stored: Decoding, checkpoint: Checkpoint) -> frozenset[str]:
         """Return the types of the events that wait, if the store lacks what one might need."""

@@ -3,15 +3,18 @@
 All calls block. `ProjectionRunner` reads the events, and decides when to call.
 
 The built-in targets, SQLite and PostgreSQL (`BuiltinTarget`), also keep metadata rows (*notes*).
-The note "decoding" records the upcasters and keys with which the applied events were read.
+The note "decoding" records the code, upcasters and keys with which events were applied. Another
+target stores it as the position of a projection with the note's name.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
 
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.client.user_functions import call_sync, discard_result
@@ -71,14 +74,17 @@ class ProjectionWriter:
         self._target = target
         self._builtin = target if isinstance(target, BuiltinTarget) else None
         self._warning = warning
-        self.decoding = Decoding.of(store, projection) if self._builtin else Decoding("", {})
+        self._store = store
+        self.decoding = Decoding.of(store, projection)
         self._on_error = on_error
         self.rules = rules
         self.skips: Collection[str] = ()
         """The events that `aegis event skip` has named, as far as they were read."""
         self.stopped_at = ""
+        """The event at which `apply` has just stopped the projection."""
         self.failed: dict[tuple[str, int], Failed] = {}
         """The events to skip in the next transaction, by stream and version."""
+        self.has_failed = False
         self.checkpoint = Checkpoint()
         self.unsent = dead_letters.UnsentLetters(target, projection.name)
         self.applied = 0
@@ -174,6 +180,8 @@ class ProjectionWriter:
         stops = self._on_error == "stop" and event_id not in self.skips
         if stops or is_general or is_outage:
             error.add_note(f"Projection {self.projection.name!r} failed at {failed}.")
+            if not is_outage:
+                self.has_failed = True
             if self._builtin is not None and not (is_general or is_outage):
                 error.add_note(skips.how_to_skip(self._builtin, self.projection.name, event_id))
                 self.stopped_at = event_id
@@ -208,35 +216,66 @@ class ProjectionWriter:
     def _note_decoding(self, events: list[Event]) -> None:
         """Record how events are decoded. Raises `Misuse` if this store cannot decode these events
         as the tables need them."""
-        if self._builtin is None:
-            return
         name = self.projection.name
-        revision = self.projection.revision
         current = self.decoding
-        text = self._builtin.note("decoding", name, revision)
+        noted = self._noted(self.projection.revision)
         coming = types_in(events, current)
-        stored = current if text is None else Decoding.read(text)
-        verdict = self.rules.judge(stored, current, coming, may_rebuild=False)
-        if verdict.refusal:
-            raise Misuse(verdict.refusal)
-        for warning in verdict.warnings:
-            self._warning.warn(warning, warning)
+        stored = current if noted is None else self.renewed(noted)
+        if changes := self.rules.changes(stored, current, coming):
+            raise Misuse(
+                f"Projection {name!r} stops: {', and '.join(changes)}. Run only its newest version,"
+                " with the application's store."
+            )
         if current.lacks_keys(coming):
             self._warning.warn(
                 "keys",
                 f"Projection {name!r} reads encrypted events without their keys, so their data is"
                 " ERASED. To read it, give the EventStore its subject_keys.",
             )
-        if (joined := stored.joined(current, coming)) != stored or text is None:
-            self._builtin.write_note("decoding", name, revision, str(joined))
+        if (joined := stored.joined(current, coming)) != noted:
+            self._note(joined)
+
+    def _noted(self, revision: int) -> Decoding | None:
+        name = self.projection.name
+        if self._builtin is not None:
+            text = self._builtin.note("decoding", name, revision)
+        else:
+            row = self._target.progress(note_name("decoding", name))
+            # A target for one projection may ignore the name, and return the position.
+            text = row[1] if row and row[0] == revision and '"upcasters"' in row[1] else None
+        return None if text is None else Decoding.read(text)
+
+    def _note(self, decoding: Decoding) -> None:
+        """The position has to be written afterwards, in the same transaction."""
+        name, revision = self.projection.name, self.projection.revision
+        if self._builtin is not None:
+            self._builtin.write_note("decoding", name, revision, str(decoding))
+        else:
+            self._target.note_progress(note_name("decoding", name), revision, str(decoding))
+
+    def renewed(self, stored: Decoding) -> Decoding:
+        return stored.renewed(self.decoding, self._store, self.projection)
+
+    def has_outdated_note(self) -> bool:
+        """Whether the record has fingerprints of release 0.7, which another Python cannot check."""
+        noted = self._noted(self.projection.revision)
+        return noted is not None and noted != self.renewed(noted)
+
+    def change_note(self, change: Callable[[Decoding, str], Decoding]) -> None:
+        """Replace the record of the tables by a function of it and their position."""
+        name, revision = self.projection.name, self.projection.revision
+        with self._target.transaction():
+            stored = self._target.progress(name)
+            if stored is not None and stored[0] == revision:
+                self._note(change(self.stored_decoding() or self.decoding, stored[1]))
+                self._target.note_progress(name, revision, stored[1])
 
     def stored_decoding(self) -> Decoding | None:
         """Return how the tables were built, of whatever revision; None if that is not known."""
-        assert self._builtin is not None
         if (stored := self._target.progress(self.projection.name)) is None:
             return self.decoding
-        text = self._builtin.note("decoding", self.projection.name, stored[0])
-        return None if text is None else Decoding.read(text)
+        noted = self._noted(stored[0])
+        return noted and self.renewed(noted)
 
     def load_position(self) -> bool:
         """Read the position of this revision of the projection; False if there is none."""
@@ -246,10 +285,11 @@ class ProjectionWriter:
         self.checkpoint = Checkpoint.of(progress[1])
         return True
 
-    def begin(self, *, force: bool = False) -> None:
+    def begin(self, *, force: bool = False, replaced: tuple[str, ...] = ()) -> None:
         """Create empty tables and reset the position.
 
         force: also if the projection has started.
+        replaced: as in `Decoding`.
         """
         projection = self.projection
         target = self._target
@@ -272,9 +312,9 @@ class ProjectionWriter:
                 call_sync(discard_result, projection.create, db)
             else:
                 self._builtin.begin(projection, db, None if stored is None else stored[0])
-                self._builtin.write_note("decoding", name, revision, str(self.decoding))
                 if stored is not None and stored[0] > revision:  # which is no loss of commits
                     self._builtin.write_row(note_name("left revision", name), stored[0], "")
+            self._note(replace(self.decoding, replaced=replaced))
             target.note_progress(name, revision, "")
         self.checkpoint = Checkpoint()
         self.applied = 0

@@ -8,9 +8,9 @@ how it is updated.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
-from contextlib import suppress
-from dataclasses import replace
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from msgspec import structs
@@ -21,19 +21,22 @@ from aegis_cluster.client.read.checkpoint import Point
 from aegis_cluster.client.read.continuity import Continuity
 from aegis_cluster.client.read.offsets import offsets_of
 from aegis_cluster.errors import (
+    AegisError,
     ConfigError,
     Forbidden,
+    ProcessingFailed,
     TopicNotFound,
     TopologyChanged,
     UnsupportedVersion,
 )
 from aegis_cluster.security.acl.model import Kind, Operation, Permission
+from aegis_cluster.stream.admin.failures import is_at_failure
 from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.conversion import unconverted
-from aegis_cluster.stream.deployments.decisions import BEGINS_EMPTY, DeploymentStatus
+from aegis_cluster.stream.deployments.decisions import DeploymentStatus
 from aegis_cluster.stream.deployments.deployment import (
     Deployment,
     sink_name,
@@ -56,11 +59,10 @@ from aegis_cluster.stream.deployments.plan import (
 )
 from aegis_cluster.stream.deployments.sink_checks import (
     checked_sinks,
-    require_usable_sinks,
     table_contents,
 )
 from aegis_cluster.stream.deployments.table_losses import Gap, TableContents
-from aegis_cluster.stream.deployments.topology_warnings import topology_warnings
+from aegis_cluster.stream.deployments.topology_checks import topology_refusals
 from aegis_cluster.stream.node_specs import Source, WriteRows, WriteTable
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
 from aegis_cluster.stream.runtime.repartition import WATERMARK_KIND, trace_of
@@ -82,36 +84,117 @@ if TYPE_CHECKING:
 LOG = logging.getLogger(__name__)
 
 
-async def planned(engine: StreamingEngine, topology: Topology, settings: ProcessorSettings) -> Plan:
+@dataclass
+class _Decisions:
+    """All that is decided about a start. A plan shows it, and a start carries it out.
+
+    comparison: None if the versions could not be compared, for a reason in `errors`.
+    errors: the refusals, each as a start raises it.
+    ways: how each view is updated.
+    """
+
+    inspection: _Inspection
+    comparison: DeploymentComparison | None = None
+    errors: list[AegisError] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    ways: dict[str, str] = field(default_factory=dict)
+
+    @contextmanager
+    def check(self) -> Iterator[None]:
+        """Note the refusal of one check, so that the others still run."""
+        try:
+            yield
+        except (TopologyChanged, TopicNotFound, ConfigError, UnsupportedVersion) as error:
+            if str(error) not in map(str, self.errors):
+                self.errors.append(error)
+
+    def refusal(self, application_id: str) -> AegisError:
+        """Return one error with all refusals, of the kind of the first."""
+        first = self.errors[0]
+        text = " ".join(map(str, self.errors))
+        if self.comparison is not None and self.comparison.is_about_state:
+            text = (
+                f"The topology of {application_id} does not fit its state. {text} Or begin without"
+                f" any state: `aegis stream reset {application_id}`, like another application_id,"
+                f" processes what the sources still have once more. {RESET_CAVEAT}"
+            )
+        return type(first)(text, **first.details)
+
+
+async def _decided(
+    app: Application,
+    topology: Topology,
+    settings: ProcessorSettings,
+    stored: Deployment,
+    coming: Collection[str] = (),
+    *,
+    is_preview: bool,
+) -> _Decisions:
+    """Decide on a start, and change nothing.
+
+    coming: the topics that the deployment creates first.
+    """
+    engine = app.engine
+    decisions = _Decisions(_Inspection(app, topology, settings, stored, coming))
+    await engine.list_topics()
+    with decisions.check():
+        await _prepare_event_sources(engine, topology)
+        catalogs = await check_catalogs(engine, topology, is_preview=is_preview)
+        decisions.warnings += catalogs.warnings
+        decisions.ways = await catalogs.ways()
+    with decisions.check():
+        decisions.comparison = await decisions.inspection.compare(is_preview=is_preview)
+    comparison = decisions.comparison
+    deployed = topology if comparison is None else comparison.topology
+    with decisions.check():
+        await check_topics(engine, deployed, coming)
+    with decisions.check():
+        memory_of_each(deployed, settings)
+    decisions.errors += topology_refusals(topology, compacted_sinks(engine, topology))
+    if comparison is not None:
+        is_first = comparison.has_unusable_sink and not stored.number
+        kind = ProcessingFailed if is_first else TopologyChanged
+        decisions.errors += map(kind, comparison.plan.refusals)
+        decisions.warnings += comparison.plan.warnings
+        decisions.errors += await losses(app, deployed, comparison.deployment)
+    return decisions
+
+
+async def planned(
+    engine: StreamingEngine,
+    topology: Topology,
+    settings: ProcessorSettings,
+    coming: Collection[str] = (),
+) -> Plan:
     """Return what `deployed` would do, and change nothing."""
     app = Application(engine, topology.application_id)
-    plan = Plan(app.id, (), ())
-    try:
-        await _prepare_event_sources(engine, topology)
-        inspection = _Inspection(app, topology, settings, await app.deployment())
-        comparison = await inspection.compare(is_preview=True)
-        plan = replace(comparison.plan, is_new=inspection.is_new)
-        await check_topics(engine, comparison.topology)
-        catalogs = await check_catalogs(engine, topology, is_preview=True)
-        ways = await catalogs.ways()
-        steps = (_with_way(step, ways.get(step.name)) for step in plan.steps)
-        warnings = [*plan.warnings, *catalogs.warnings]
-        warnings += topology_warnings(topology, compacted_sinks(engine, topology))
-        moves = await _moves(engine, comparison.topology)
-        steps = (_with_way(step, moves.get(step.name)) for step in steps)
-        plan = replace(plan, changes=(*plan.changes, *dict.fromkeys(moves.values())))
-        reread = await inspection.reread(comparison)
-        plan = replace(plan, steps=tuple(steps), warnings=tuple(warnings), reread=reread)
-        refusals = await losses(app, comparison.topology, comparison.deployment)
-    except (TopologyChanged, TopicNotFound, ConfigError, UnsupportedVersion) as error:
-        refusals = [str(error)]
-    return replace(plan, refusals=(*plan.refusals, *refusals))
+    stored = await app.deployment()
+    decisions = await _decided(app, topology, settings, stored, coming, is_preview=True)
+    refusals = tuple(map(str, decisions.errors))
+    if (comparison := decisions.comparison) is None:
+        return Plan(app.id, (), refusals)
+    moves = await _moves(engine, comparison.topology)
+    steps = (_with_way(step, decisions.ways.get(step.name)) for step in comparison.plan.steps)
+    return replace(
+        comparison.plan,
+        steps=tuple(
+            replace(_with_way(step, moves[step.name]), is_adapted=True)
+            if step.name in moves
+            else step
+            for step in steps
+        ),
+        refusals=refusals,
+        warnings=tuple(decisions.warnings),
+        changes=(*comparison.plan.changes, *dict.fromkeys(moves.values())),
+        reread=await decisions.inspection.reread(comparison),
+        is_new=decisions.inspection.is_new,
+    )
 
 
 async def _moves(engine: StreamingEngine, topology: Topology) -> dict[str, str]:
     """Describe, by step, the state that no worker has begun to move since its topic grew."""
     moves: dict[str, str] = {}
-    for topic, count in (await sources_of(engine, topology)).items():
+    for topic, count in (await sources_of(engine, topology, topology.source_topics)).items():
         if steps := topology.stateful(topic):
             with suppress(TopicNotFound):
                 kept = (await engine.describe_topic(topology.changelog_topic(topic))).partitions
@@ -148,22 +231,13 @@ async def deployed(
     async with with_acl_hint(
         engine.cluster, "processor", name, topic=sources, output=sinks, dead_letter=dead
     ):
-        layout = await _deployed(engine, topology, settings)
-    for warning in topology_warnings(topology, layout.compacted):
-        LOG.warning("%s: %s", name, warning)
-    return layout
+        return await _deployed(engine, topology, settings)
 
 
 async def _deployed(
     engine: StreamingEngine, topology: Topology, settings: ProcessorSettings
 ) -> TopicLayout:
     app = Application(engine, topology.application_id)
-    await _prepare_event_sources(engine, topology)
-    catalogs = await check_catalogs(engine, topology)
-    for warning in catalogs.warnings:
-        LOG.warning("%s: %s", app.id, warning)
-    for view, way in (await catalogs.ways()).items():
-        LOG.info("%s: view %s: %s.", app.id, view, way)
     try:
         while (layout := await _deploy(app, topology, settings)) is None:
             LOG.debug("Another process has deployed %s meanwhile.", app.id)
@@ -198,28 +272,21 @@ async def _deploy(
     """Plan and store a deployment. Return None if another process has stored a deployment
     meanwhile."""
     stored = await app.deployment()
-    comparison = await _Inspection(app, topology, settings, stored).compare()
-    if running and stored.generation not in (running.generation, comparison.deployment.generation):
+    decisions = await _decided(app, topology, settings, stored, is_preview=False)
+    comparison = decisions.comparison
+    planned_generation = comparison and comparison.deployment.generation
+    if running and stored.generation not in (running.generation, planned_generation):
         raise superseded(app.id)
-    if refusals := comparison.plan.refusals:
+    if decisions.errors:
         if await app.deployment() != stored:
             return None
-        text = " ".join(refusals)
-        reset = f"`aegis stream reset {app.id}`"
-        if comparison.is_about_state:
-            text += " A reset" if reset in text else f" Or begin without any state: {reset}"
-            text += (
-                ", like another application_id, processes what the sources still have once more."
-            )
-            text += "" if RESET_CAVEAT in text else f" {RESET_CAVEAT}"
-        raise TopologyChanged(f"The topology of {app.id} does not fit its state. {text}")
-    # Only to validate the memory limit of the views.
-    memory_of_each(comparison.topology, settings)
-    for warning in comparison.plan.warnings:
+        raise decisions.refusal(app.id)
+    assert comparison is not None
+    for warning in decisions.warnings:
         LOG.warning("%s: %s", app.id, warning)
+    for view, way in decisions.ways.items():
+        LOG.info("%s: view %s: %s.", app.id, view, way)
     if not stored.number:
-        await check_topics(app.engine, comparison.topology)
-        await require_usable_sinks(comparison.topology)
         await app.make_topology_topic()  # before the changelogs: see `adoption`
     layout = await ensure_layout(app.engine, comparison.topology, settings)
     if comparison.deployment == stored:
@@ -228,7 +295,7 @@ async def _deploy(
         return None
     await app.remove_views(but=comparison.topology)
     for step in comparison.plan.steps:
-        if step.detail == BEGINS_EMPTY:
+        if step.begins_empty:
             continue
         level = logging.WARNING if step.action in ("partial", "dropped") else logging.INFO
         detail = f" ({step.detail})" if step.detail else ""
@@ -240,7 +307,12 @@ class _Inspection:
     """One look at an application, which changes nothing."""
 
     def __init__(
-        self, app: Application, topology: Topology, settings: ProcessorSettings, stored: Deployment
+        self,
+        app: Application,
+        topology: Topology,
+        settings: ProcessorSettings,
+        stored: Deployment,
+        coming: Collection[str],
     ) -> None:
         self._app = app
         self._engine = app.engine
@@ -248,6 +320,7 @@ class _Inspection:
         self._settings = settings
         self._stored = stored
         self._given = topology
+        self._coming = coming
         self._positions: dict[TopicPartition, GroupPosition] = {}
         self._recreated: set[str] = set()
         self.is_new = not stored.number
@@ -257,13 +330,12 @@ class _Inspection:
         """Compare the topologies, and check the table sinks. Raises `TopologyChanged` for what no
         change of the steps would mend.
 
-        A start compares the databases only if it would replace a deployment. Otherwise it has
+        A start compares the databases only if it would store a deployment. Otherwise it has
         nothing to lose, and its workers find the same faults.
         """
         comparison = await self._compare()
         stored = self._stored
-        is_change = stored.is_deployed and comparison.deployment != stored
-        if is_preview or is_change:
+        if is_preview or comparison.deployment != stored:
             report = await checked_sinks(comparison.topology, stored)
             if report.missing_rows:
                 comparison = await self._compare(frozenset(report.missing_rows))
@@ -329,7 +401,7 @@ class _Inspection:
         stored = self._stored
         if any(isinstance(node.spec, TableSpec) for node in self._given.nodes):
             self._topology = with_repartitions(
-                self._given, await sources_of(self._engine, self._topology)
+                self._given, await sources_of(self._engine, self._topology, self._coming)
             )
         if stored.is_deployed:
             comparison = DeploymentComparison(
@@ -343,7 +415,6 @@ class _Inspection:
             is_same = (new.steps, new.generation) == (stored.steps, stored.generation)
             if is_same and not comparison.has_edits:
                 return comparison
-        await self._engine.list_topics()
         self._positions = await self._app.positions()
         has_workers = bool(await self._app.workers())
         read = {partition.topic for partition, at in self._positions.items() if at.offset}
@@ -402,6 +473,8 @@ class _Inspection:
             None if has_workers else ends,
             frozenset(filter(self._app.is_compacted, sources)),
             await self._traced(busy & stored.record_versions.keys()),
+            compacted_sinks(self._engine, self._topology),
+            is_at_failure(stored, self._positions),
         )
         return DeploymentComparison(self._topology, self._settings, stored, status)
 

@@ -8,12 +8,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from aegis_cluster.basics.fingerprints.walker import is_comparable
 from aegis_cluster.client.plans import Definition, Outcome, PartPlan, Planner
 from aegis_cluster.errors import ConfigError, TopologyChanged
 from aegis_cluster.stream.admin.deploy import planned
 from aegis_cluster.stream.deployments.application import Application
-from aegis_cluster.stream.deployments.decisions import BEGINS_EMPTY, DeploymentStatus
+from aegis_cluster.stream.deployments.decisions import DeploymentStatus
 from aegis_cluster.stream.deployments.deployment import Deployment
 from aegis_cluster.stream.deployments.plan import (
     DeploymentComparison,
@@ -30,13 +29,9 @@ if TYPE_CHECKING:
 
 
 def _action_of(step: StepPlan) -> str:
-    if step.detail == BEGINS_EMPTY:
+    if step.begins_empty:
         return f"{step.name}: begins empty"
     return f"{step.name}: {step.action}" + (f" ({step.detail})" if step.detail else "")
-
-
-def _is_changed(step: StepPlan) -> bool:
-    return step.detail.startswith("becomes") or "state moves" in step.detail
 
 
 class ProcessorPlanner(Planner):
@@ -64,24 +59,16 @@ class ProcessorPlanner(Planner):
         except TopologyChanged as error:
             return PartPlan(self.kind, self.name, refusals=(str(error),))
         comparison.warn_of_moved_tables()
-        digests = [digest for step in stored.steps for digest in step.functions.values()]
-        digests += [step.digest for step in stored.steps if step.is_live and step.digest]
-        if not all(map(is_comparable, digests)):
-            comparison.warn(
-                "The definition was saved with another version of Python, so functions were not"
-                " compared."
-            )
         return self._summary(comparison.plan)
 
     async def plan(self, engine: StreamingEngine) -> PartPlan:
-        plan = await planned(engine, self._topology, self._settings)
+        plan = await planned(engine, self._topology, self._settings, self.coming)
         if plan.refusals and not plan.steps:
-            # The definitions can be compared even so, such as before a source topic exists.
+            # The definitions can be compared even so, such as for a lower revision.
             stored = await Application(engine, self.name).deployment()
             with suppress(TopologyChanged, ConfigError):
-                compared = self._compared(stored).plan
-                refusals = tuple(dict.fromkeys((*plan.refusals, *compared.refusals)))
-                plan = replace(compared, refusals=refusals, is_new=not stored.number)
+                changes = self._compared(stored).plan.changes
+                plan = replace(plan, changes=changes, is_new=not stored.number)
         return self._summary(plan)
 
     def _compared(self, stored: Deployment) -> DeploymentComparison:
@@ -95,7 +82,7 @@ class ProcessorPlanner(Planner):
         outcome: Outcome = "kept"
         if actions & {"filled", "partial"} and not plan.is_new:
             outcome = "recomputed"
-        elif actions & {"migrated", "dropped"} or any(_is_changed(step) for step in plan.steps):
+        elif actions & {"migrated", "dropped"} or any(step.is_adapted for step in plan.steps):
             outcome = "migrated"
         return PartPlan(
             self.kind,
@@ -104,9 +91,7 @@ class ProcessorPlanner(Planner):
             plan.is_new,
             plan.changes,
             tuple(
-                _action_of(step)
-                for step in plan.steps
-                if step.action != "kept" or _is_changed(step)
+                _action_of(step) for step in plan.steps if step.action != "kept" or step.is_adapted
             ),
             plan.reread,
             plan.losses,

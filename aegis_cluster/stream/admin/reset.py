@@ -138,6 +138,7 @@ async def reset_application(
                 overwritten=stored.overwritten,
                 may_replace_rows=replace_rows,
                 logs=stored.logs,
+                exemptions=stored.exemptions,
                 read_again=dict.fromkeys(app.sources, generation),
             )
         )

@@ -10,12 +10,12 @@ from __future__ import annotations
 import importlib
 import importlib.util
 from collections.abc import Callable, Iterable, Sequence
-from decimal import Decimal
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.stream.common.ordering import canonical_key
 from aegis_cluster.wire.copies import copy_for_reader
 from aegis_cluster.wire.json_batches import Fields
 from aegis_cluster.wire.models.kinds import fields_of, is_model
@@ -155,12 +155,10 @@ class Columns:
             None if self.headers is None else change(self.headers),
         )
 
-    def with_whole_keys(self, keys: list[Any]) -> Columns:
-        """Do what `with_keys` does, with an `int` for each whole number."""
-        return self.with_keys([*map(_as_whole, keys)])
-
     def with_keys(self, keys: list[Any]) -> Columns:
-        """Return the same records with other keys."""
+        """Return the same records with other keys, each in the one form of all that equal it."""
+        if not {*map(type, keys)} <= {str, int}:
+            keys = [*map(_canonical, keys)]
         return Columns(
             keys, self.values, self.times, self.marks, self.origins, self.windows, self.headers
         )
@@ -241,8 +239,8 @@ def from_columns(columns: Any, form: str) -> Sequence[Any]:
     return rows_of_table
 
 
-def _as_whole(key: Any) -> Any:
-    if isinstance(key, tuple | list):
-        return tuple(map(_as_whole, key))
-    is_number = isinstance(key, float) or (isinstance(key, Decimal) and key.is_finite())
-    return int(key) if is_number and -(2**63) <= key < 2**63 and key == int(key) else key
+def _canonical(key: Any) -> Any:
+    try:
+        return canonical_key(key)
+    except TypeError:  # a step that stores it reports that, with its record
+        return key

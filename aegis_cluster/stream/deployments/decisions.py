@@ -11,9 +11,9 @@ steps; one of them is the output, which sends a table's changes. "Behind" means 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.deployments import fill_paths
@@ -25,6 +25,7 @@ from aegis_cluster.stream.deployments.deployment import (
 )
 from aegis_cluster.stream.deployments.diff import Diff, feeds_live_tables, mismatch
 from aegis_cluster.stream.deployments.migration import can_become
+from aegis_cluster.stream.deployments.table_losses import combines
 from aegis_cluster.stream.event_time import PROCESSING_TIME
 from aegis_cluster.stream.node_specs import TableLookup
 from aegis_cluster.stream.tables.specs import AwaitTable, SeenKeys, is_derived, is_live
@@ -68,6 +69,9 @@ class DeploymentStatus(NamedTuple):
     """The sources that may have lost any record but the last of each key."""
     traced: frozenset[str] = frozenset()
     """The busy topics whose waiting records name messages that the sources still have."""
+    compacted_sinks: frozenset[str] = frozenset()
+    is_at_failure: bool = False
+    """Whether the application has made no progress since its stored failure."""
 
 
 class StepDecision(NamedTuple):
@@ -79,6 +83,8 @@ class StepDecision(NamedTuple):
     """Why the start is rejected, with the remedy."""
     fill: Backfill = Backfill()
     """The old records that the step has to get."""
+    begins_empty: bool = False
+    is_adapted: bool = False
 
 
 def decide(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
@@ -96,18 +102,26 @@ def listed(names: Iterable[str]) -> str:
     return ", ".join(sorted({*names}))
 
 
+def judged(diff: Diff, names: Collection[str]) -> list[str]:
+    """Return those of some steps that an exemption has to name. Table sinks follow their steps."""
+    behind = {later for name in names for later in diff.new[name].behind}
+    own = (name for name in names if not diff.new[name].is_automatic)
+    return [name for name in own if not (diff.new[name].is_table_sink and name in behind)]
+
+
 # ---- steps that go
 
 
 def _drop(name: str, diff: Diff) -> StepDecision:
     old = diff.old[name]
     is_free = old.is_automatic or old.is_table_sink or (old.is_live and diff.is_revised)
-    if name in diff.settings.drop or is_free:
+    if diff.exemptions.holds("drop", name) or is_free:
         return StepDecision("dropped")
     revise = f", or revision={diff.stored.revision + 1}" if old.is_live else ""
     refusal = (
         f"Step {name!r} has state, and is not in this topology. If it has another name or place"
-        f" now, give it name={name!r}. To give up its state, add drop=[{name!r}] to the"
+        f" now, give it name={name!r}. To give up its state, add"
+        f" {diff.exemptions.remedy('drop', name)} to the"
         f" StreamProcessor{revise}."
     )
     return StepDecision("dropped", "only with drop=", refusal)
@@ -125,7 +139,7 @@ def _live(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
         refusal = (
             f"Step {name!r} cannot use its state: {misfit}. To compute it again, give the"
             f" StreamProcessor revision={diff.stored.revision + 1}. Or give the step another"
-            f" name, and add drop=[{name!r}]."
+            f" name, and add {diff.exemptions.remedy('drop', name)}."
         )
         return StepDecision("rejected", misfit, refusal)
     elif not (diff.is_rebuilt and is_derived(node.spec)):
@@ -141,7 +155,8 @@ def _obstacle_of_output(diff: Diff, status: DeploymentStatus, output: Node) -> s
         if node.name in diff.kept and not is_live(node.spec):
             return (
                 f"Step {node.name!r} would get the rows of a changed table twice. To compute it"
-                f" again, give it another name, and add drop=[{node.name!r}] to the"
+                f" again, give it another name, and add"
+                f" {diff.exemptions.remedy('drop', node.name)} to the"
                 " StreamProcessor."
             )
     old = diff.old.get(output.name)
@@ -149,10 +164,11 @@ def _obstacle_of_output(diff: Diff, status: DeploymentStatus, output: Node) -> s
         return None
     used = [sink for sink in (old.behind if old else ()) if sink.startswith("topic ")]
     used = [sink for sink in used if sink.removeprefix("topic ") not in status.empty]
-    if used and output.name not in diff.settings.drop:
+    if used and not diff.exemptions.holds("drop", output.name):
         return (
             f"Other tasks would write to {listed(used)}, and not know which of its rows to"
-            f" delete. Use a new or empty topic. To keep these rows, add drop=[{output.name!r}]"
+            f" delete. Use a new or empty topic. To keep these rows, add"
+            f" {diff.exemptions.remedy('drop', output.name)}"
             " to the StreamProcessor."
         )
     return None
@@ -167,9 +183,9 @@ def _keep(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
     if misfit := mismatch(diff.adapted(name), new):
         refusal = (
             f"Step {name!r} cannot use its state: {misfit}. To compute it again, give the step"
-            f" another name, and add drop=[{name!r}] to the StreamProcessor."
+            f" another name, and add {diff.exemptions.remedy('drop', name)} to the StreamProcessor."
         )
-        if name not in (*diff.converted, *diff.settings.keep):
+        if name not in diff.accepted:
             refusal += f" So does revision={diff.stored.revision + 1}."
         if diff.nodes[name].aggregator and form_in(old.shape) != form_in(new.shape):
             refusal += " To go on with the state in another aggregate, give the step convert=."
@@ -179,9 +195,14 @@ def _keep(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
         return _partial(name, diff, status, why, Backfill())
     if name in diff.converted:
         return StepDecision("migrated", f"converted to version {new.version}")
+    if name in diff.added_fields and name in diff.exemptions.names("partial"):
+        fields = listed(map(repr, diff.added_fields[name]))
+        return StepDecision("partial", f"{fields} counts only the records from now on")
     if name in diff.reshaped:
         return StepDecision("migrated", f"becomes {new.shape}")
-    return StepDecision("kept", "" if old.shape == new.shape else f"becomes {new.shape}")
+    if old.shape != new.shape:
+        return StepDecision("kept", f"becomes {new.shape}", is_adapted=True)
+    return StepDecision("kept")
 
 
 def _missed_by(diff: Diff, status: DeploymentStatus, old: StoredStep, new: StoredStep) -> list[str]:
@@ -204,8 +225,6 @@ def _missed_by(diff: Diff, status: DeploymentStatus, old: StoredStep, new: Store
 
 # ---- new steps
 
-BEGINS_EMPTY: Final = "it begins empty"
-
 
 def _add(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
     if other := _confusable_with(diff, name):
@@ -219,7 +238,7 @@ def _add(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
     edges = fill_paths.paths_to(diff.topology, node, status.read, diff.new_outputs)
     # `AwaitTable` only buffers changes during a CDC snapshot, so it needs no old records.
     if not edges or isinstance(node.spec, AwaitTable):
-        return StepDecision("filled", BEGINS_EMPTY)
+        return StepDecision("filled", "it begins empty", begins_empty=True)
     if obstacle := _obstacle(diff, edges):
         return _partial(name, diff, status, f"it cannot be filled, because {obstacle}", Backfill())
     sources = fill_paths.sources_of(diff.topology, edges)
@@ -230,6 +249,8 @@ def _add(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
     if expired := topics & status.expired:
         why = f"the first records of {listed(expired)} are deleted"
         return _partial(name, diff, status, why, fill)
+    if name in diff.recomputed and combines(node) and (thinned := topics & status.compacted):
+        return _partial(name, diff, status, f"compaction thins {listed(thinned)} out", fill)
     results = f"; results go to {listed(sinks)}" if sinks else ""
     return StepDecision("filled", f"from the start of {listed(topics)}{results}", fill=fill)
 
@@ -282,7 +303,7 @@ def _partial(
 ) -> StepDecision:
     """Decide for a step that would lack earlier records, even after this fill."""
     step = diff.new[name]
-    is_accepted = name in diff.settings.partial
+    is_accepted = diff.exemptions.holds("partial", name)
     if not is_accepted and step.is_automatic and _has_owner(diff, step):
         return StepDecision("filled", fill=fill)
     if (fill.steps or step.is_table_sink) and _is_behind_live_table(diff, status, name):
@@ -290,17 +311,22 @@ def _partial(
             f"Step {name!r} needs all rows of its table, but {why}. Stop the workers, and run"
             f" `aegis stream reset {diff.topology.application_id}`. {RESET_CAVEAT}"
         )
+        if name in diff.recomputed:
+            keep = diff.exemptions.remedy("keep", *judged(diff, diff.recomputed))
+            refusal += f" If its state is still right, add {keep} to the StreamProcessor."
         return StepDecision("rejected", why, refusal, fill)
     if is_accepted:
         return StepDecision("partial", why, fill=fill)
     refusal = (
         f"Step {name!r} would lack earlier records: {why}. To do without them, add"
-        f" partial=[{name!r}] to the StreamProcessor."
+        f" {diff.exemptions.remedy('partial', name)} to the StreamProcessor."
     )
     if name in diff.recomputed:
         refusal += (
             " That gives up its present state. If the edit leaves this state right, add"
-            f" keep=[{name!r}] instead; otherwise the step can convert it with convert=."
+            f" {diff.exemptions.remedy('keep', *judged(diff, diff.recomputed))} instead; otherwise"
+            f" the step can"
+            " convert it with convert=."
         )
     return StepDecision("partial", why, refusal, fill)
 

@@ -6,13 +6,14 @@ of the application can be compared with it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
+from aegis_cluster.client.plans import short_id
 from aegis_cluster.errors import TopologyChanged
-from aegis_cluster.stream.deployments.functions import StreamFingerprints, digest, digest_of
+from aegis_cluster.stream.deployments.functions import StreamFingerprints
 from aegis_cluster.stream.node_specs import (
     Call,
     Merge,
@@ -30,7 +31,6 @@ from aegis_cluster.stream.tables.specs import (
     GroupBy,
     TableSpec,
     View,
-    is_derived,
 )
 
 if TYPE_CHECKING:
@@ -105,6 +105,23 @@ class WaitingRecords(Struct, frozen=True):
     steps: tuple[str, ...] = ()
 
 
+class Failure(Struct, frozen=True):
+    """The failure of a step at which the application has last stopped.
+
+    id: as for `aegis stream skip`.
+    position: the committed offset of its task then.
+    before: once a correction is deployed, the fingerprints of the state by step. They count again
+        if the record still fails.
+    """
+
+    step: str
+    id: str
+    topic: str
+    partition: int
+    position: int
+    before: dict[str, dict[str, str]] = field(default_factory=dict)
+
+
 class Deployment(Struct, frozen=True):
     """One record of an application's topology topic.
 
@@ -138,6 +155,9 @@ class Deployment(Struct, frozen=True):
     may_replace_rows: the last reset has accepted that tables lose rows.
     logs: for each source, the id of its first log when the steps last changed.
     read_again: for each source, the generation in which steps last got its old records.
+    exemptions: `keep=` and its like, as the last version has given them; None up to release 0.7.
+    replaced: the versions of this revision that edits have replaced; see `version_of`.
+    alone: by step, the fingerprint of its own functions, without the steps before it.
     """
 
     number: int
@@ -171,6 +191,10 @@ class Deployment(Struct, frozen=True):
     logs: dict[str, int] = field(default_factory=dict)
     read_again: dict[str, int] = field(default_factory=dict)
     distributed: int = 0
+    exemptions: dict[str, dict[str, str]] | None = None
+    replaced: tuple[str, ...] = ()
+    failure: Failure | None = None
+    alone: dict[str, str] = field(default_factory=dict)
 
     def next_generation(self, now_ms: int) -> int:
         """A generation follows the clock, so that none repeats if stored deployments are lost."""
@@ -200,6 +224,13 @@ def superseded(application_id: str) -> TopologyChanged:
     )
 
 
+def version_of(steps: Iterable[StoredStep]) -> str:
+    """Return a name for the code of some steps."""
+    return short_id(
+        sorted(short_id(step.shape, step.functions, step.digest * step.is_live) for step in steps)
+    )
+
+
 def is_live_shape(shape: str) -> bool:
     return shape.partition(" ")[0] in {kind.__name__ for kind in (*DERIVED, CapturedTable)}
 
@@ -217,20 +248,16 @@ def stored_steps(topology: Topology) -> tuple[StoredStep, ...]:
             tuple(tuple(sorted(_at(topology, origins, port))) for port in node.inputs),
             _fields(topology, node),
             isinstance(node.spec, TableSpec) and node.spec.is_automatic,
-            _digest(node),
+            address_digest(node.spec.target)
+            if isinstance(node.spec, WriteTable)
+            else fingerprints.of_table(node),
             fingerprints.of_state(node),
             max(node.converters, default=0),
-            digest(node.converters[max(node.converters)]) if node.converters else "",
+            fingerprints.of_converter(node),
         )
         for topic in topology.task_topics
         for node in topology.stateful(topic)
     )
-
-
-def _digest(node: Node) -> str:
-    if isinstance(node.spec, WriteTable):
-        return address_digest(node.spec.target)
-    return digest_of(node.spec) if is_derived(node.spec) else ""
 
 
 def sink_name(node: Node) -> str:
@@ -294,10 +321,10 @@ def table_sources(topology: Topology) -> tuple[str, ...]:
 
 
 def _at(topology: Topology, origins: Mapping[int, set[str]], port: NodeOutput) -> set[str]:
-    return origins[_writer(topology, port).number]
+    return origins[writer_of(topology, port).number]
 
 
-def _writer(topology: Topology, port: NodeOutput) -> Node:
+def writer_of(topology: Topology, port: NodeOutput) -> Node:
     """Return the node whose records a port has. A repartition only passes them on."""
     node = topology.nodes[port.node]
     if isinstance(node.spec, Repartition):
@@ -326,11 +353,11 @@ def has_message_keys(topology: Topology, port: NodeOutput) -> bool:
 
 def _key_field(topology: Topology, port: NodeOutput) -> str:
     """Return what the keys at a port are; "" if that is unknown."""
-    node = _writer(topology, port)
+    node = writer_of(topology, port)
     while node.inputs:
         if isinstance(node.spec, Merge | CapturedTable | GroupBy | View):
             return ""
         if isinstance(node.spec, Call) and node.spec.key_field is not None:
             return node.spec.key_field and f"the field {node.spec.key_field!r}"
-        node = _writer(topology, node.inputs[0])
+        node = writer_of(topology, node.inputs[0])
     return _MESSAGE_KEY

@@ -21,7 +21,9 @@ from aegis_cluster.stream.deployments.deployment import (
     captured_feeds,
     sink_names,
     stored_steps,
+    version_of,
 )
+from aegis_cluster.stream.deployments.exemptions import Exemptions
 from aegis_cluster.stream.deployments.growth import needs_repartitions
 from aegis_cluster.stream.deployments.migration import can_become
 from aegis_cluster.stream.tables.specs import TableOutput, is_derived
@@ -60,6 +62,17 @@ class Diff:
     """The steps of streams that give up their state because of an edit."""
     distributed: frozenset[str] = frozenset()
     """The sources whose live tables have run in their only task, and that have grown."""
+    is_correction: bool = False
+    """Whether the edit only corrects the step at which the application has stopped."""
+
+    @cached_property
+    def exemptions(self) -> Exemptions:
+        return Exemptions(self.settings, self.stored, self.new.values())
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether this version has run before, and an edit has replaced it."""
+        return _is_replaced(self.stored, self.settings, self.new)
 
     @property
     def new_outputs(self) -> tuple[str, ...]:
@@ -72,7 +85,7 @@ class Diff:
         """The steps of live tables that keep a state which other functions have computed."""
         if self.is_rebuilt:
             return []
-        return [name for name in self.kept if _is_edited(self.old[name], self.nodes[name])]
+        return [name for name in self.kept if _is_edited(self.old[name], self.new[name])]
 
     @cached_property
     def converted(self) -> dict[str, range]:
@@ -84,7 +97,7 @@ class Diff:
     def added_fields(self) -> dict[str, list[str]]:
         """The kept aggregates of streams that get more fields, with these."""
         found = {}
-        for name in self.kept:
+        for name in (name for name in self.kept if not self.new[name].is_live):
             aggregator = self.nodes[name].aggregator
             kept = kept_fields(form_in(self.old[name].shape), aggregator)
             if kept and isinstance(aggregator, Together) and len(kept) < len(aggregator.parts):
@@ -97,15 +110,27 @@ class Diff:
         stored = self.old[name].functions.items()
         return [role for role, before in stored if functions.differ(before, now.get(role, ""))]
 
+    def is_edited(self, name: str) -> bool:
+        return bool(self.edited_roles(name)) or name in self.added_fields
+
     @cached_property
-    def accepted_edits(self) -> set[str]:
-        """The edited steps of streams whose state the application has accounted for."""
-        named = {*self.converted, *self.settings.keep}.intersection(self.kept)
-        behind = {later for name in named for later in self.new[name].behind}
-        tables = {name for name in behind if name in self.new and self.new[name].is_table_sink}
-        extended = {later for name in self.reshaped for later in self.new[name].behind}
-        accepted = named | tables | extended
-        return {name for name in self.kept if name in accepted and self.edited_roles(name)}
+    def accepted(self) -> set[str]:
+        """The kept steps of streams whose state the application has accounted for."""
+        if self.is_correction:
+            return {*self.kept} - self.added_fields.keys()
+        partial = self.exemptions.names("partial") & self.added_fields.keys()
+        named = {*self.converted, *self.exemptions.names("keep")}.intersection(self.kept)
+        named |= {name for name in partial if not self.edited_roles(name)}
+        return named | {
+            sink
+            for name in named
+            for sink in self.table_sinks_behind(name)
+            if name in self.converted or self.is_edited(name) or not self.is_edited(sink)
+        }
+
+    def table_sinks_behind(self, name: str) -> list[str]:
+        behind = self.new[name].behind
+        return [sink for sink in self.kept if sink in behind and self.new[sink].is_table_sink]
 
     @cached_property
     def reshaped(self) -> set[str]:
@@ -115,7 +140,7 @@ class Diff:
     @cached_property
     def edited_streams(self) -> list[str]:
         """The other steps of streams that keep a state which other functions have computed."""
-        return [n for n in self.kept if self.edited_roles(n) and n not in self.accepted_edits]
+        return [n for n in self.kept if self.is_edited(n) and n not in self.accepted]
 
     @cached_property
     def fingerprints(self) -> functions.StreamFingerprints:
@@ -171,16 +196,20 @@ def diff(
     old = {step.name: step for step in stored.steps}
     new = {step.name: step for step in stored_steps(topology)}
     nodes = {node.name: node for node in topology.nodes if node.is_stateful}
+    has_edited_tables = (
+        settings.on_edit != "refuse"
+        and not _is_replaced(stored, settings, new)
+        and any(_is_edited(old[name], new[name]) for name in old if name in new)
+    )
     is_revised = (
         settings.revision > stored.revision
         or not stored.is_deployed
         or any(_is_edited_view(step, new.get(name)) for name, step in old.items())
-        or (
-            settings.on_edit == "rebuild"
-            and any(_is_edited(old[name], nodes[name]) for name in old if name in new)
-        )
+        or (has_edited_tables and settings.on_edit == "rebuild")
     )
-    has_changed_tables = is_revised or _live_table_steps(old) != _live_table_steps(new)
+    has_changed_tables = (
+        is_revised or has_edited_tables or _live_table_steps(old) != _live_table_steps(new)
+    )
     has_changed_tables |= any(
         name in recomputed or step.version > old[name].version
         for name, step in new.items()
@@ -274,8 +303,14 @@ def _distributed(
     )
 
 
-def _is_edited(old: StoredStep, node: Node) -> bool:
-    return is_derived(node.spec) and functions.is_edited(node.spec, old.digest)
+def _is_edited(old: StoredStep, new: StoredStep) -> bool:
+    return new.is_live and functions.differ(old.digest, new.digest)
+
+
+def _is_replaced(
+    stored: Deployment, settings: ProcessorSettings, new: Mapping[str, StoredStep]
+) -> bool:
+    return settings.revision == stored.revision and version_of(new.values()) in stored.replaced
 
 
 def _is_edited_view(old: StoredStep, new: StoredStep | None) -> bool:

@@ -1,44 +1,52 @@
 """Decides what an edit of a stream's functions does to the steps whose state depends on them.
 
-Only the user can judge whether old state is still right. `convert=` and `keep=` say that it is, or
-how it becomes so. A higher `revision`, or `on_edit="rebuild"`, has it computed again. Otherwise the
-start warns, or is rejected.
+Their state is computed again if the sources are complete and nobody gets a result twice. Otherwise
+only the user can judge: `keep=` says that the state is still right, `convert=` how it becomes so,
+and a higher `revision` has all state computed again, whoever gets the results.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from msgspec import structs
 
+from aegis_cluster.stream import node_specs
 from aegis_cluster.stream.common.advice import DRAIN_ADVICE
-from aegis_cluster.stream.deployments import fill_paths
-from aegis_cluster.stream.deployments.decisions import DeploymentStatus, listed
-from aegis_cluster.stream.deployments.deployment import WaitingRecords
+from aegis_cluster.stream.common.columns import Columns
+from aegis_cluster.stream.deployments import fill_paths, table_losses
+from aegis_cluster.stream.deployments.decisions import (
+    DeploymentStatus,
+    StepDecision,
+    judged,
+    listed,
+)
+from aegis_cluster.stream.deployments.deployment import (
+    Backfill,
+    WaitingRecords,
+    sink_name,
+    writer_of,
+)
 from aegis_cluster.stream.deployments.diff import Diff, mismatch
 from aegis_cluster.stream.node_specs import WriteRows, WriteTable
+from aegis_cluster.stream.tables.specs import TableOutput, TableSpec
 
 if TYPE_CHECKING:
-    from aegis_cluster.stream.topology import Node, Topology
+    from aegis_cluster.stream.topology import Node, NodeOutput, Topology
 
 
 def to_recompute(diff: Diff, status: DeploymentStatus) -> frozenset[str]:
     """Return the kept steps of streams that give up their state, and are filled again."""
-    stored = diff.stored
-    settings = diff.settings
     streams = {name for name in diff.kept if not diff.new[name].is_live}
-    candidates = streams - {*diff.converted, *settings.keep}
-    is_revised = stored.is_deployed and settings.revision > stored.revision
-    if is_revised or settings.on_edit == "rebuild":
-        misfits = (name for name in streams if mismatch(diff.adapted(name), diff.new[name]))
-        names = {*diff.edited_streams, *misfits} & candidates
-    elif settings.on_edit == "warn" and not status.expired:
-        # These have processed nothing yet, so the waiting records can simply be made again.
-        waiting = status.unread & _outdated(diff, status)
-        names = {name for name in diff.edited_streams if diff.new[name].topic in waiting}
-    else:
-        names = set()
+    candidates = streams - {*diff.converted, *diff.exemptions.names("keep")}
+    misfits = (name for name in streams if mismatch(diff.adapted(name), diff.new[name]))
+    names = {*diff.edited_streams, *misfits}
+    if is_revised(diff):  # it stands for edits that no fingerprint shows
+        unjudged = (name for name in streams - diff.accepted if not diff.new[name].is_automatic)
+        names |= {name for name in unjudged if not _stores_copies(diff.topology, diff.nodes[name])}
+        names |= diff.added_fields.keys()
+    names &= candidates
     pending = sorted(names)
     while pending:
         for node in _also_fed(diff, status, diff.nodes[pending.pop()]):
@@ -46,6 +54,101 @@ def to_recompute(diff: Diff, status: DeploymentStatus) -> frozenset[str]:
                 names.add(node.name)
                 pending.append(node.name)
     return frozenset(names)
+
+
+def is_revised(diff: Diff) -> bool:
+    return diff.stored.is_deployed and diff.settings.revision > diff.stored.revision
+
+
+def _stores_copies(topology: Topology, step: Node) -> bool:
+    if isinstance(step.spec, node_specs.TableJoin):  # a rebuild calls its function again
+        return step.number in topology.before_tables and _has_copies(topology, step.inputs)
+    return _is_copy(topology, step)
+
+
+def _is_copy(topology: Topology, node: Node) -> bool:
+    """Whether a node only stores or passes on a topic's messages, or a live table's rows. No edit
+    of the application can make that wrong."""
+    match node.spec:
+        case TableOutput():
+            return True
+        case node_specs.Source(model=model, timestamp=timestamp, reader=reader):
+            return not (model or callable(timestamp) or (reader and reader.events))
+        case node_specs.WriteTable():
+            return node.number in topology.behind_tables and _has_copies(topology, node.inputs)
+        case node_specs.TableLookup():
+            return _has_copies(topology, node.inputs[1:])
+        case node_specs.Call(key_field=field) if field:
+            return _has_copies(topology, node.inputs)
+        case node_specs.TableOf() | TableSpec():
+            return _has_copies(topology, node.inputs)
+    return False
+
+
+def _has_copies(topology: Topology, ports: Iterable[NodeOutput]) -> bool:
+    return all(_is_copy(topology, writer_of(topology, port)) for port in ports)
+
+
+def obstacle(
+    diff: Diff, status: DeploymentStatus, decisions: Mapping[str, StepDecision], fill: Backfill
+) -> str:
+    """Return why a start may not compute the edited steps again by itself; empty if it may.
+
+    diff, decisions, fill: those of a start that does so.
+    """
+    for name in sorted(diff.recomputed):
+        if decisions[name].action != "filled":
+            return decisions[name].detail
+    if lacking := table_losses.incomplete_sinks(diff, status, fill):
+        return f"{listed(lacking)} has rows that the sources no longer give"
+    if not fill.topics and not diff.new_outputs:
+        return ""
+    if all(diff.new[name].topic in status.unread for name in diff.recomputed):
+        return ""  # they have had no record yet
+    topology = diff.topology
+    edges = fill_paths.paths_of(topology, fill)
+    steps = [diff.nodes[name] for name in diff.recomputed]
+    reached = [topology.nodes[edge.node] for edge in sorted(edges)]
+    reached += [*fill_paths.behind_repartitions(topology, edges), *topology.behind(steps)]
+    if not diff.new_outputs:  # live tables send only the difference
+        reached = [node for node in reached if node.number not in topology.behind_tables]
+    return next(filter(None, (_repetition(diff, status, node) for node in reached)), "")
+
+
+def _repetition(diff: Diff, status: DeploymentStatus, node: Node) -> str:
+    """Return what a node would do wrong with earlier records or their results."""
+    match node.spec:
+        case WriteTable(target=target) if target.keep_rows and node.name in diff.old:
+            return f"table {target.table} has keep_rows=True, and may keep outdated rows"
+        case node_specs.Call(is_sink=False) if node.spec.is_peek:
+            return f"{node.name} would get its records twice"
+        case node_specs.Sink(topic=topic) if topic in status.compacted_sinks:
+            if _replaces_all_results(diff, node):
+                return ""
+            return f"topic {topic} may keep outdated results"
+    if (name := sink_name(node)) in diff.stored.sinks:
+        return f"{name} would get its results twice"
+    return ""
+
+
+def _replaces_all_results(diff: Diff, sink: Node) -> bool:
+    """Whether each key that a sink has got gets a new result. That is certain only if the edit
+    chooses no other records or keys."""
+    node = diff.topology.nodes[sink.inputs[0].node]
+    while isinstance(node.spec, node_specs.Call) and node.spec.apply is Columns.with_values:
+        node = diff.topology.nodes[node.inputs[0].node]
+    if not isinstance(node.spec, node_specs.RunningAggregate) or node.name not in diff.old:
+        return False
+    old, new = diff.old[node.name], diff.new[node.name]
+    return old.functions.get("input") == new.functions["input"]
+
+
+def is_correction(diff: Diff, status: DeploymentStatus) -> bool:
+    """Whether the application has stopped at a failure, and no other step has been edited since."""
+    failure = diff.stored.failure
+    if failure is None or not status.is_at_failure:
+        return False
+    return diff.fingerprints.has_all_but(diff.stored.alone, [failure.step])
 
 
 def _also_fed(diff: Diff, status: DeploymentStatus, step: Node) -> list[Node]:
@@ -114,56 +217,33 @@ def _outdated(diff: Diff, status: DeploymentStatus) -> set[str]:
     }
 
 
-def unjudged(diff: Diff) -> Iterator[str]:
-    """Yield a sentence for the edits that `on_edit` turns into a warning or a refusal."""
-    if diff.settings.revision < diff.stored.revision:
-        return  # the start is rejected for that
-    streams = diff.edited_streams
-    if names := [*(name.partition("/")[0] for name in diff.edited), *streams]:
-        text = (
-            f"A function of {listed(names)} has changed, but the revision has not, so earlier"
-            f" {'records' if streams else 'rows'} keep their results. To compute them again, give"
-            f" the StreamProcessor revision={diff.stored.revision + 1}. With on_edit='rebuild',"
-            " every edit does that."
-        )
-        if streams:
-            text += (
-                " The functions of earlier steps count too. To convert a step's state, give it"
-                f" convert=; if the state is still right, add keep={sorted(streams)} to the"
-                " StreamProcessor."
-            )
-        yield text
+def refusals(diff: Diff, why: str) -> Iterator[str]:
+    """Yield a refusal for the edits that nothing accounts for.
 
-
-def warnings(diff: Diff, status: DeploymentStatus) -> Iterator[str]:
-    """Yield what the state lacks after the edits that the application has accounted for."""
-    for name, fields in diff.added_fields.items():
-        if name not in diff.converted and not diff.nodes[name].stores_values:
-            yield (
-                f"Step {name!r} keeps its state, so its new field {listed(map(repr, fields))}"
-                " counts only the records from now on."
-            )
-    explained = [*diff.converted, *diff.added_fields]
-    behind = (later for name in explained for later in diff.new[name].behind)
-    tables = {name for name in behind if name in diff.new and diff.new[name].is_table_sink}
-    if names := diff.accepted_edits - diff.converted.keys() - tables:
-        yield (
-            f"The functions before or in {listed(names)} have changed, and earlier results stay as"
-            " they are."
-        )
-    for name in diff.converted:
-        if sinks := _unconverted_sinks(diff, diff.nodes[name]):
-            yield (
-                f"The state of {name!r} is converted, but it cannot give the rows of"
-                f" {listed(sinks)} again. These keep their values until they get new results, so"
-                " convert them in the database, or write to another table."
-            )
-    kept = {diff.new[name].topic for name in diff.kept}
-    if topics := _bypassed(diff, status) & kept:
-        yield (
-            f"The records that wait in {listed(topics)} have passed the earlier steps already, and"
-            " are not processed by them again."
-        )
+    why: the `obstacle` to computing them again, if there is one.
+    """
+    revise = f"give the StreamProcessor revision={diff.stored.revision + 1}"
+    tables = [name.partition("/")[0] for name in diff.edited]
+    streams = [n for n in diff.edited_streams if not mismatch(diff.adapted(n), diff.new[n])]
+    if len(streams) < len(diff.edited_streams):  # a misfit is refused with its own remedies
+        streams = []
+    if not (tables or streams):
+        return
+    text = f"The state of {listed([*tables, *streams])} was computed by other code"
+    if diff.is_replaced:
+        text += ", which has replaced this version. Run that one"
+    elif why:
+        text += f", and is not computed again because {why}"
+    text += f". To compute all state again, {revise}."
+    if streams:
+        names = judged(diff, streams)
+        if all(name in diff.added_fields and not diff.edited_roles(name) for name in names):
+            partial = diff.exemptions.remedy("partial", *names)
+            text += f" To let the new fields count from now on, add {partial}."
+        else:
+            text += f" If the state is still right, add {diff.exemptions.remedy('keep', *names)}."
+        text += " To convert a step's state, give it convert=."
+    yield text
 
 
 def _unconverted_sinks(diff: Diff, step: Node) -> list[str]:
@@ -173,7 +253,7 @@ def _unconverted_sinks(diff: Diff, step: Node) -> list[str]:
     return [
         node.name
         for node in topology.behind([step])
-        if isinstance(node.spec, WriteRows)
+        if (isinstance(node.spec, WriteRows) and sink_name(node) in diff.stored.sinks)
         or (isinstance(node.spec, WriteTable) and node.name in diff.kept)
         if node.number not in rewritten and node.number not in topology.behind_tables
     ]
@@ -193,6 +273,15 @@ def conversion_refusals(diff: Diff, status: DeploymentStatus) -> Iterator[str]:
                     f"The state of {name!r} has version {old.version}, and convert= lacks the"
                     f" function for version {missing[0]}. Add it."
                 )
+            if sinks := {*_unconverted_sinks(diff, diff.nodes[name])} - diff.exemptions.names(
+                "keep"
+            ):
+                yield (
+                    f"The state of {name!r} can be converted, but it cannot give the rows of"
+                    f" {listed(sinks)} again, which would keep their old values. Write to another"
+                    " table. Or convert these rows in the database, and add"
+                    f" {diff.exemptions.remedy('keep', *sinks)} to the StreamProcessor."
+                )
             if any(
                 diff.nodes[name] in topology.behind(topology.roots(topic))
                 for topic in _bypassed(diff, status) | unknown
@@ -207,7 +296,7 @@ def conversion_refusals(diff: Diff, status: DeploymentStatus) -> Iterator[str]:
                 f" does not have. To convert it again, give the step convert={{{old.version + 1}:"
                 " function}. To compute it again, give the StreamProcessor"
                 f" revision={diff.stored.revision + 1}. If it is right as it is, add"
-                f" keep=[{name!r}]."
+                f" {diff.exemptions.remedy('keep', name)}."
             )
         elif name in diff.edited_streams and diff.has_other_converter(name):
             yield (

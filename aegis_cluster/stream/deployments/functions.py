@@ -6,15 +6,18 @@ tables. That of a stream's step also covers the steps before it, back to the sou
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.fingerprints import legacy
-from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint, is_comparable
+from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint
+from aegis_cluster.client.plans import short_id
 from aegis_cluster.stream import node_specs
 from aegis_cluster.stream.aggregates import Aggregator, Together
 from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.event_time import PROCESSING_TIME
-from aegis_cluster.stream.tables.specs import TableSpec, is_live
+from aegis_cluster.stream.tables.planner import topics_before
+from aegis_cluster.stream.tables.specs import TableSpec, is_derived, is_live
 from aegis_cluster.stream.topology import changes_keys
 from aegis_cluster.wire.models.hints import all_parts
 from aegis_cluster.wire.models.kinds import name_of
@@ -22,6 +25,7 @@ from aegis_cluster.wire.models.kinds import name_of
 if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node, NodeOutput, Topology
 
+_JOINS: Final = (node_specs.TableLookup, node_specs.TableJoin, node_specs.StreamJoin)
 _VALUE_STEPS: Final = (
     node_specs.Call,
     node_specs.FlatMap,
@@ -30,28 +34,13 @@ _VALUE_STEPS: Final = (
 )
 
 
-def digest_of(spec: TableSpec) -> str:
-    return digest(*_functions(spec))
-
-
-def digest(*values: object) -> str:
-    return fingerprint(values, FingerprintScope.APPLICATION, holders=(Aggregator,))
-
-
-def is_edited(spec: TableSpec, stored: str) -> bool:
-    """Whether a stored digest is known to be of other functions. One from another version of Python
-    or from a later release says nothing."""
-    if stored.startswith(legacy.TABLE_VERSION):
-        return stored != legacy.table_digest(_functions(spec), Aggregator)
-    return differ(stored, digest_of(spec))
-
-
 def differ(stored: str, now: str) -> bool:
-    """Whether two fingerprints are known to be of different functions."""
-    return is_comparable(stored) and is_comparable(now) and stored != now
+    """Whether two fingerprints are of different functions. Releases before 0.7 have stored none for
+    some steps, whose first start adopts the present ones."""
+    return bool(stored and now) and stored != now
 
 
-def _functions(spec: TableSpec) -> tuple[object, ...]:
+def table_functions(spec: TableSpec) -> tuple[object, ...]:
     inputs = ((given.route, given.transforms) for given in spec.inputs)
     return (*inputs, getattr(spec, "function", None), getattr(spec, "aggregate", None))
 
@@ -66,6 +55,43 @@ class StreamFingerprints:
         for port in sorted(_ports_before_state(topology)):
             self._records[port] = self._of_output(topology.nodes[port.node], port.output)
 
+    def digest(self, *values: object) -> str:
+        return fingerprint(values, FingerprintScope.APPLICATION, holders=(Aggregator,))
+
+    def of_table(self, step: Node) -> str:
+        return self.digest(*table_functions(step.spec)) if is_derived(step.spec) else ""
+
+    def of_converter(self, step: Node) -> str:
+        return self.digest(step.converters[max(step.converters)]) if step.converters else ""
+
+    def of_steps(self) -> dict[str, str]:
+        """Return the fingerprint of each step alone, for those on which state depends."""
+        numbers = {port.node for port in self._records}
+        return {
+            node.name: short_id(self.digest(*settings))
+            for node in self._topology.nodes
+            if node.is_stateful or node.number in numbers
+            if (settings := self.settings(node, len(getattr(node.spec, "conditions", ()))))
+        }
+
+    def has_all_but(self, earlier: Mapping[str, str], corrected: Collection[str]) -> bool:
+        """Whether only these steps differ from an earlier result of `of_steps`. Added steps change
+        the names of others, so names do not count."""
+        others = Counter(found for name, found in earlier.items() if name not in corrected)
+        return bool(earlier) and others <= Counter(self.of_steps().values())
+
+    def all(self) -> list[str]:
+        """Return every fingerprint that a deployment stores."""
+        found = [*self.of_repartitions().values()]
+        for node in self._topology.nodes:
+            if node.is_stateful:
+                found += [
+                    *self.of_state(node).values(),
+                    self.of_table(node),
+                    self.of_converter(node),
+                ]
+        return found
+
     def of_state(self, step: Node) -> dict[str, str]:
         """Return the fingerprints of a step's input and functions, by their role. Each field of an
         aggregate has its own, so that fields can be added."""
@@ -74,15 +100,19 @@ class StreamFingerprints:
             return {}
         # A lookup stores only its table.
         ports = step.inputs[1:] if isinstance(spec, node_specs.TableLookup) else step.inputs
-        found = {"input": digest(*(self._records[port] for port in ports))}
+        found = {"input": self.digest(*(self._records[port] for port in ports))}
         if isinstance(aggregate := step.aggregator, Together):
-            return found | {f"field {name!r}": digest(by) for name, by in aggregate.parts.items()}
-        return found | {"function": digest(*_own_functions(spec))}
+            return found | {
+                f"field {name!r}": self.digest(by) for name, by in aggregate.parts.items()
+            }
+        if isinstance(spec, _JOINS):  # they store their inputs, and no result of their function
+            return found
+        return found | {"function": self.digest(*_own_functions(spec))}
 
     def of_repartitions(self) -> dict[str, str]:
         """Return the fingerprint of the records in each repartition topic."""
         return {
-            topic: digest(*(self._records.get(port) for port in node.inputs))
+            topic: self.digest(*(self._records.get(port) for port in node.inputs))
             for topic, node in self._topology.repartitions.items()
             if not self._topology.carries_rows(node)
         }
@@ -96,7 +126,7 @@ class StreamFingerprints:
         topology = self._topology
         port, *others = topology.repartitions[topic].inputs
         names: list[str] = []
-        while not others and digest(self._records.get(port)) != earlier:
+        while not others and self.digest(self._records.get(port)) != earlier:
             node = topology.nodes[port.node]
             is_plain = isinstance(node.spec, _VALUE_STEPS) and not changes_keys(node)
             if not is_plain or getattr(node.spec, "with_record", False):
@@ -113,10 +143,46 @@ class StreamFingerprints:
             return self._records[node.inputs[output]]
         inputs = [self._records[port] for port in node.inputs]
         if isinstance(spec, node_specs.Merge):
-            distinct = sorted({*inputs})
-            return distinct[0] if len(distinct) == 1 else digest(*distinct)
-        settings = _settings(node, output)
-        return inputs[0] if settings is None else digest(*inputs, *settings)
+            return self.merged(node, inputs)
+        settings = self.settings(node, output)
+        return inputs[0] if settings is None else self.digest(*inputs, *settings)
+
+    def merged(self, node: Node, inputs: list[str]) -> str:
+        """One more topic is no edit of a function, but more records of the same topic are."""
+        topics = (frozenset(topics_before(self._topology, port)) for port in node.inputs)
+        counts = Counter(zip(inputs, topics, strict=True))
+        distinct = sorted({(found, count) for (found, _), count in counts.items()})
+        return inputs[0] if distinct == [(inputs[0], 1)] else self.digest(*distinct)
+
+    def settings(self, node: Node, output: int) -> tuple[object, ...] | None:
+        """Return what decides on the records at an output of a node; None if it passes its input
+        on."""
+        match spec := node.spec:
+            case node_specs.Source():
+                time = "clock" if spec.timestamp is PROCESSING_TIME else spec.timestamp
+                events = spec.reader and spec.reader.events
+                upcasters = {**events.given_upcasters} if events else {}
+                return time, spec.model and _type_of(spec.model.kind), upcasters
+            case node_specs.Call():
+                effects = Columns.with_values, Columns.chosen, Columns.with_keys
+                if spec.apply in effects:
+                    return effects.index(spec.apply), spec.key_field or spec.function
+                return ("peek", spec.function) if spec.with_record else None  # it may set headers
+            case node_specs.PooledMap():
+                return 0, spec.function
+            case node_specs.Branch():
+                return "branch", output, spec.conditions[: output + 1]
+            case TableSpec() | node_specs.TableOf():
+                return None
+        return (
+            type(spec).__name__,
+            str(getattr(spec, "window", "")),
+            getattr(spec, "within_ms", None),
+            getattr(spec, "how", None),
+            node.aggregator and node.aggregator.form,
+            output,
+            *_own_functions(spec),
+        )
 
 
 def _ports_before_state(topology: Topology) -> set[NodeOutput]:
@@ -131,38 +197,6 @@ def _ports_before_state(topology: Topology) -> set[NodeOutput]:
 
 def _own_functions(spec: object) -> tuple[object, ...]:
     return tuple(getattr(spec, name, None) for name in ("function", "on_timer", "aggregate"))
-
-
-def _settings(node: Node, output: int) -> tuple[object, ...] | None:
-    """Return what decides on the records at an output of a node; None if it passes its input on."""
-    match spec := node.spec:
-        case node_specs.Source():
-            time = "clock" if spec.timestamp is PROCESSING_TIME else spec.timestamp
-            events = spec.reader and spec.reader.events
-            upcasters = {**events.given_upcasters} if events else {}
-            return time, spec.model and _type_of(spec.model.kind), upcasters
-        case node_specs.Call():
-            effects = (
-                Columns.with_values, Columns.chosen, Columns.with_keys, Columns.with_whole_keys
-            )  # fmt: skip
-            if spec.apply in effects:
-                return effects.index(spec.apply), spec.key_field or spec.function
-            return ("peek", spec.function) if spec.with_record else None  # it may set headers
-        case node_specs.PooledMap():
-            return 0, spec.function
-        case node_specs.Branch():
-            return "branch", output, spec.conditions[: output + 1]
-        case TableSpec() | node_specs.TableOf():
-            return None
-    return (
-        type(spec).__name__,
-        str(getattr(spec, "window", "")),
-        getattr(spec, "within_ms", None),
-        getattr(spec, "how", None),
-        node.aggregator and node.aggregator.form,
-        output,
-        *_own_functions(spec),
-    )
 
 
 def _type_of(kind: Any) -> tuple[object, ...]:

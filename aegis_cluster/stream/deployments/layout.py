@@ -9,6 +9,7 @@ are named like changelogs, so that nodes of all releases treat them so.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
@@ -209,21 +210,32 @@ def compacted_sinks(engine: StreamingEngine, topology: Topology) -> frozenset[st
     )
 
 
-async def sources_of(engine: StreamingEngine, topology: Topology) -> dict[str, int]:
-    """Return the number of partitions of each source. Raises `TopicNotFound`."""
-    return {t: (await _existing(engine, t, "reads")).partitions for t in topology.source_topics}
+async def sources_of(
+    engine: StreamingEngine, topology: Topology, coming: Collection[str] = ()
+) -> dict[str, int]:
+    """Return the number of partitions of each source. Raises `TopicNotFound`.
+
+    coming: the topics that a deployment has yet to create.
+    """
+    missing = {*coming} - engine.cluster.metadata.topics.keys()
+    return {
+        topic: 1 if topic in missing else (await _existing(engine, topic, "reads")).partitions
+        for topic in topology.source_topics
+    }
 
 
-async def check_topics(engine: StreamingEngine, topology: Topology) -> None:
+async def check_topics(
+    engine: StreamingEngine, topology: Topology, coming: Collection[str]
+) -> None:
     """Raise the errors of `ensure_layout`, and create nothing."""
     _check_changelogs(topology)
-    for topic in topology.source_topics:
-        count = (await _existing(engine, topic, "reads")).partitions
+    for topic, count in (await sources_of(engine, topology, coming)).items():
         if topology.stateful(topic):
             with suppress(TopicNotFound):
                 await _check_partitions(engine, topology, topic, count)
     for topic in topology.sink_topics:
-        await _existing(engine, topic, "writes to")
+        if topic not in coming:
+            await _existing(engine, topic, "writes to")
 
 
 async def create_internal(engine: StreamingEngine, topic: str, config: TopicConfig) -> None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Literal
 
 from msgspec import structs
 
+from aegis_cluster.client.plans import with_replaced
 from aegis_cluster.errors import TopologyChanged
 from aegis_cluster.stream.common.advice import DRAIN_ADVICE, RESET_CAVEAT
 from aegis_cluster.stream.database import overwritten_table
@@ -29,14 +30,16 @@ from aegis_cluster.stream.deployments.deployment import (
     Backfill,
     sink_names,
     table_sources,
+    version_of,
 )
 from aegis_cluster.stream.deployments.diff import Diff, diff
+from aegis_cluster.stream.deployments.fingerprint_upgrade import with_present_fingerprints
 from aegis_cluster.stream.deployments.stored_names import with_stored_names
 from aegis_cluster.stream.tables.logged import view_before
 from aegis_cluster.stream.tables.specs import is_live
 
 if TYPE_CHECKING:
-    from aegis_cluster.stream.deployments.deployment import Deployment, StoredStep
+    from aegis_cluster.stream.deployments.deployment import Deployment, Failure, StoredStep
     from aegis_cluster.stream.deployments.sink_checks import SinkReport
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.topology import Topology
@@ -50,11 +53,15 @@ class StepPlan:
         its sources, or a live table from its current rows; `"partial"` if it lacks some of their
         records; `"dropped"`; or `"rejected"` if it does not fit the step.
     detail: the reason, for people.
+    begins_empty: it is new, and there are no earlier records.
+    is_adapted: its state is kept, but fitted to other settings or partitions.
     """
 
     name: str
     action: Literal["kept", "migrated", "filled", "partial", "dropped", "rejected"]
     detail: str = ""
+    begins_empty: bool = False
+    is_adapted: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,11 +107,11 @@ class DeploymentComparison:
         stored: Deployment,
         status: DeploymentStatus,
     ) -> None:
-        self._diff = changes = _compared(topology, settings, stored, status)
+        changes, obstacle = _judged(topology, settings, stored, status)
+        self._diff = changes
         self.topology = changes.topology
         """The one to run."""
-        names = [*(name for name in changes.gone if name not in changes.new), *changes.new]
-        decisions = {name: decide(name, changes, status) for name in names}
+        decisions = _decisions(changes, status)
         fill = _fill(changes, decisions.values())
         self.deployment = _deployment(changes, status, fill)
         """The one to store, if the plan has no refusals."""
@@ -114,13 +121,17 @@ class DeploymentComparison:
             refusals = list(_unfinished_work(changes, status, fill, self.deployment))
         self.is_about_state = bool(refusals)
         """Whether a reset would remove a refusal."""
+        self.has_unusable_sink = False
+
         steps = tuple(
-            StepPlan(name, decision.action, decision.detail)
+            StepPlan(
+                name, decision.action, decision.detail, decision.begins_empty, decision.is_adapted
+            )
             for name, decision in decisions.items()
             if _is_shown(changes, name, decision)
         )
-        warnings = [*edits.warnings(changes, status), *table_losses.shared_table_warnings(changes)]
-        (refusals if settings.on_edit == "refuse" else warnings).extend(edits.unjudged(changes))
+        warnings = [*table_losses.shared_table_warnings(changes)]
+        refusals += edits.refusals(changes, obstacle)
         self.fill = fill
         self.incomplete_sinks = table_losses.incomplete_sinks(changes, status, fill)
         self.plan = Plan(
@@ -136,7 +147,9 @@ class DeploymentComparison:
     @property
     def has_edits(self) -> bool:
         """Whether the functions of streams have changed."""
-        return bool(self._diff.edited_streams or self._diff.edited_repartitions)
+        return bool(
+            self._diff.edited or self._diff.edited_streams or self._diff.edited_repartitions
+        )
 
     def warn(self, warning: str) -> None:
         self.plan = replace(self.plan, warnings=(*self.plan.warnings, warning))
@@ -166,6 +179,7 @@ class DeploymentComparison:
 
     def judge_sinks(self, report: SinkReport) -> None:
         """Add to the plan what the databases of the table sinks have shown."""
+        self.has_unusable_sink = bool(report.refusals)
         self.plan = replace(
             self.plan,
             refusals=(*self.plan.refusals, *report.refusals, *_blank_sinks(self._diff, report)),
@@ -173,13 +187,41 @@ class DeploymentComparison:
         )
 
 
-def _compared(
+def _judged(
     topology: Topology, settings: ProcessorSettings, stored: Deployment, status: DeploymentStatus
+) -> tuple[Diff, str]:
+    """Compare two versions, and decide whether edited steps are computed again. Also returns the
+    obstacle to that, if there is one."""
+    named = with_stored_names(topology, stored)
+    stored = with_present_fingerprints(stored, named)
+    kept = _compared(topology, settings, stored, status, frozenset())
+    is_allowed = edits.is_revised(kept) or not (kept.is_replaced or settings.on_edit == "refuse")
+    obstacle = ""
+    if is_allowed and (names := edits.to_recompute(kept, status)):
+        recomputed = _compared(topology, settings, stored, status, names)
+        if not (edits.is_revised(kept) or settings.on_edit == "rebuild"):
+            decisions = _decisions(recomputed, status)
+            fill = _fill(recomputed, decisions.values())
+            obstacle = edits.obstacle(recomputed, status, decisions, fill)
+        if not obstacle:
+            return recomputed, ""
+    return replace(kept, is_correction=edits.is_correction(kept, status)), obstacle
+
+
+def _decisions(diff: Diff, status: DeploymentStatus) -> dict[str, StepDecision]:
+    names = [*(name for name in diff.gone if name not in diff.new), *diff.new]
+    return {name: decide(name, diff, status) for name in names}
+
+
+def _compared(
+    topology: Topology,
+    settings: ProcessorSettings,
+    stored: Deployment,
+    status: DeploymentStatus,
+    recomputed: frozenset[str],
 ) -> Diff:
     named = with_stored_names(topology, stored)
-    changes = diff(stored, named, settings, status.missing_rows)
-    if recomputed := edits.to_recompute(changes, status):
-        changes = diff(stored, named, settings, status.missing_rows, recomputed)
+    changes = diff(stored, named, settings, status.missing_rows, recomputed)
     # A fill makes the waiting records again, so it gets a topic without them.
     needed = {step.topic for step in stored.steps if step.is_live or step.name in changes.kept}
     if abandoned := (status.undrained - needed) & named.repartitions.keys():
@@ -265,11 +307,7 @@ def _stored_step(diff: Diff, name: str) -> StoredStep:
     if name not in diff.kept:
         return new
     old = diff.old[name]
-    # The state is still that of the earlier functions, so the next start warns again.
-    if name in diff.edited_streams:
-        earlier = {role: old.functions[role] for role in diff.edited_roles(name)}
-        new = structs.replace(new, functions=new.functions | earlier)
-    if new.version < old.version and name not in diff.accepted_edits:
+    if new.version < old.version and not (name in diff.accepted and diff.is_edited(name)):
         new = structs.replace(new, version=old.version, converter=old.converter)
     return new
 
@@ -277,11 +315,7 @@ def _stored_step(diff: Diff, name: str) -> StoredStep:
 def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deployment:
     stored = diff.stored
     topology = diff.topology
-    # The state is still that of the earlier functions, so the next start warns again.
-    edited = {
-        name: structs.replace(diff.new[name], digest=diff.old[name].digest) for name in diff.edited
-    }
-    steps = {name: edited.get(name) or _stored_step(diff, name) for name in diff.new}
+    steps = {name: _stored_step(diff, name) for name in diff.new}
     conversions = {
         name: {n: since for n, since in versions.items() if n <= steps[name].version}
         for name, versions in stored.conversions.items()
@@ -305,6 +339,10 @@ def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deploym
             stored.overwritten, filter(None, map(overwritten_table, topology.database_sinks))
         ),
         may_replace_rows=False,
+        exemptions=diff.exemptions.given,
+        replaced=_replaced(diff),
+        failure=_failure(diff),
+        alone=diff.fingerprints.of_steps(),
     )
     is_changed = diff.is_rebuilt or diff.recomputed or diff.converted
     if deployment.places == stored.places and not is_changed:
@@ -335,6 +373,22 @@ def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deploym
         distributed=generation if diff.distributed else stored.distributed,
         resent=stored.resent | dict.fromkeys(_resent(diff, status), generation),
     )
+
+
+def _replaced(diff: Diff) -> tuple[str, ...]:
+    stored = diff.stored
+    if diff.settings.revision > stored.revision or not stored.steps:
+        return ()  # lower revisions are refused anyway
+    old, new = version_of(stored.steps), version_of(diff.new.values())
+    return stored.replaced if old == new else with_replaced(stored.replaced, old, new)
+
+
+def _failure(diff: Diff) -> Failure | None:
+    failure = diff.stored.failure
+    if failure is None or version_of(diff.stored.steps) == version_of(diff.new.values()):
+        return failure
+    before = {name: diff.old[name].functions for name in diff.kept}
+    return structs.replace(failure, before=before) if diff.is_correction else None
 
 
 def _resent(diff: Diff, status: DeploymentStatus) -> list[str]:

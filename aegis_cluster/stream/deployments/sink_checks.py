@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING
 
 from aegis_cluster.client.message import to_ms
-from aegis_cluster.errors import ProcessingFailed, SourceError, SourceUnavailable
+from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.stream.aggregates import Together
 from aegis_cluster.stream.deployments.table_losses import TableContents
@@ -50,14 +50,6 @@ async def checked_sinks(topology: Topology, stored: Deployment) -> SinkReport:
     return report
 
 
-async def require_usable_sinks(topology: Topology) -> None:
-    """Raise `ProcessingFailed` now, before a first start creates anything, for a table that its
-    first write would refuse."""
-    for node in (node for node in topology.nodes if isinstance(node.spec, WriteTable)):
-        with suppress(SourceUnavailable):  # its worker waits
-            await in_thread_to_end(partial(_require_usable, node, topology.application_id))
-
-
 async def table_contents(topology: Topology, node: Node) -> TableContents:
     """Return what a sink's table has, if the application has written to it."""
     try:
@@ -95,24 +87,6 @@ def _contents(node: Node, app: str) -> TableContents:
 def _time_ms(stored: object) -> int:
     moment = datetime.fromisoformat(str(stored))
     return to_ms(moment if moment.tzinfo else moment.replace(tzinfo=UTC))
-
-
-def _require_usable(node: Node, app: str) -> None:
-    from aegis_cluster.stream.sinks import table_checks, targets  # it imports all of CDC
-
-    sink = node.spec.target
-    with closing(targets.target_of(sink.address)) as target:
-        try:
-            if not target.exists():
-                return
-            target.open_to_read()
-            with target.reading():
-                may_have_rows = table_checks.offsets_of(target, sink, app) or sink.keep_rows
-                if not may_have_rows and target.has_rows(sink.table):
-                    raise table_checks.foreign_rows(target, sink.table, app)
-        except SourceError as error:
-            text = f"{node.name} cannot write to {target.name}. {error}"
-            raise ProcessingFailed(text, step=node.name) from error
 
 
 def _check(topology: Topology, node: Node, stored: Deployment, report: SinkReport) -> None:

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster.stream import node_specs
 from aegis_cluster.stream.database import overwritten_table
 from aegis_cluster.stream.deployments import fill_paths, functions
-from aegis_cluster.stream.deployments.decisions import DeploymentStatus, listed
 from aegis_cluster.stream.deployments.deployment import sink_name
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.stores.state import NEVER, NO_TIME
@@ -24,11 +23,18 @@ from aegis_cluster.stream.topology import NodeOutput
 from aegis_cluster.stream.windows import Session
 
 if TYPE_CHECKING:
+    from aegis_cluster.stream.deployments.decisions import DeploymentStatus
     from aegis_cluster.stream.deployments.deployment import Backfill
     from aegis_cluster.stream.deployments.diff import Diff
     from aegis_cluster.stream.topology import Node, Topology
 
-_ROW_BY_ROW: Final = (node_specs.TableOf, node_specs.TableLookup, TableOutput, Route)
+_ROW_BY_ROW: Final = (
+    node_specs.WriteTable,
+    node_specs.TableOf,
+    node_specs.TableLookup,
+    TableOutput,
+    Route,
+)
 """The steps with state whose result for a key follows from its last record."""
 
 
@@ -84,7 +90,7 @@ def incomplete_sinks(diff: Diff, status: DeploymentStatus, fill: Backfill) -> di
                 found[name] = topics
     for sink in diff.topology.nodes:
         if _overwrites_earlier_rows(diff, sink):
-            steps = [*filter(_combines, _with_upstream(diff.topology, sink))]
+            steps = [*filter(combines, _with_upstream(diff.topology, sink))]
             if topics := {topic for step in steps for topic in _lacked(diff, status, fill, step)}:
                 found[sink.name] = topics
     return found
@@ -104,14 +110,14 @@ def _lacked(diff: Diff, status: DeploymentStatus, fill: Backfill, step: Node) ->
     if not step.is_stateful or step.name in diff.kept or isinstance(step.spec, TableSpec):
         return
     topology = diff.topology
-    is_sink = isinstance(step.spec, node_specs.WriteTable)
+
     edges = fill_paths.paths_to(topology, step, topology.source_topics, diff.new_outputs)
     for source in fill_paths.sources_of(topology, edges):
         if source.reader and source.reader.is_feed and source.reader.is_table:
             continue  # a snapshot brings all rows
         for topic in source.topics:
             is_filled = step.name in fill.steps and topic in fill.topics
-            is_thinned = topic in status.compacted and _combines(step) and not is_sink
+            is_thinned = topic in status.compacted and combines(step)
             if topic in status.truncated or is_thinned or (topic in status.begun and not is_filled):
                 yield topic
 
@@ -143,7 +149,7 @@ def decide_table(
     )
     lacking = " and ".join(gap.described(topic) for topic, gap in sorted(gaps.items()))
     loss = f"{rows} cannot be computed again without {lacking}."
-    if name in diff.settings.replace_rows or diff.stored.may_replace_rows:
+    if diff.exemptions.holds("replace_rows", name) or diff.stored.may_replace_rows:
         loss += " They are replaced by what the sources still give."
         return TableDecision(warning=loss, loss=loss)
     kept_before = _kept_before(diff, node, contents, gaps) if is_managed else None
@@ -157,8 +163,8 @@ def decide_table(
         remedies.append("Or keep these rows beside them, with keep_rows=True in the TableSink.")
     flag = f"`aegis stream reset {diff.topology.application_id} --replace-rows`"
     remedies.append(
-        f"To accept the loss, add replace_rows=[{name!r}] to the StreamProcessor"
-        + ("." if diff.stored.is_deployed else f", or run {flag}.")
+        f"To accept the loss, add {diff.exemptions.remedy('replace_rows', name)} to the"
+        f" StreamProcessor" + ("." if diff.stored.is_deployed else f", or run {flag}.")
     )
     return TableDecision(loss=loss, refusal=" ".join([loss, *remedies]))
 
@@ -175,7 +181,7 @@ def _kept_before(
     results are whole, and None if incomplete ones cannot be identified."""
     topology = diff.topology
     _, *upstream = _with_upstream(topology, sink)
-    steps = [node for node in upstream if node.is_stateful and _combines(node)]
+    steps = [node for node in upstream if node.is_stateful and combines(node)]
     tables = [node for node in upstream if isinstance(node.spec, node_specs.TableLookup)]
     if any(fill_paths.paths_to(topology, lookup, gaps) for lookup in tables):
         return None
@@ -197,7 +203,7 @@ def _kept_before(
     return min(latest, contents.windows[1]) + 1
 
 
-def _combines(step: Node) -> bool:
+def combines(step: Node) -> bool:
     is_helper = isinstance(step.spec, TableSpec) and not is_live(step.spec)
     return not (is_helper or isinstance(step.spec, _ROW_BY_ROW))
 
@@ -213,7 +219,8 @@ def shared_table_warnings(diff: Diff) -> Iterator[str]:
     ]
     if tables:
         yield (
-            f"Table {listed(tables)} has keep_rows=True, and is not emptied. Rows for which there"
+            f"Table {', '.join(sorted(tables))} has keep_rows=True, and is not emptied. Rows for"
+            f" which there"
             " is no new result stay as they are."
         )
 

@@ -243,8 +243,7 @@ class Context:
             return "Correct the step."
         return (
             "Correct the step, or add a map() or filter() right before it. The record has passed"
-            " the earlier steps; if you edit one of those and the start warns that records wait,"
-            " raise the processor's revision, so that they are processed again."
+            " the earlier steps already."
         )
 
     def failed_at(self, node: Node, batch: Columns, index: int, error: Exception) -> None:

@@ -176,7 +176,7 @@ def _use_in(spec: Any) -> ResultHandler:
         return copy_results
     if spec.apply is Columns.chosen:
         return result_as_bool
-    replacing = Columns.with_values, Columns.with_keys, Columns.with_whole_keys
+    replacing = Columns.with_values, Columns.with_keys
     return copy_result if spec.apply in replacing else discard_result
 
 

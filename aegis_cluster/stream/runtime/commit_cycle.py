@@ -115,8 +115,6 @@ class CommitCycle:
         """The number of records that came too late for some of their results, by step."""
         self.ahead: Counter[str] = Counter()
         """The number of records that are dated too far ahead to move event time, by task."""
-        self.whole_number_key_types: set[tuple[str, type]] = set()
-        """The types that whole numbers had as keys, each with the name of its repartition."""
 
     @property
     def is_full(self) -> bool:
@@ -229,8 +227,7 @@ class CommitCycle:
         has_metadata = sent.node.number in self._layout.topology.with_metadata
         # A table's keys that a sink topic would confuse have to meet in one task.
         is_table = self._layout.topology.carries_rows(sent.node)
-        if not is_table:
-            self._note_numbers(sent, kinds)
+
         epoch = task.rebuild.progress.epoch if is_table else 0
         limit = self._layout.message_bytes[topic]
         encoded = key_in_topic if is_table else pack_key
@@ -262,12 +259,6 @@ class CommitCycle:
             partitions = partitions_for(keys, self._layout.partitions[topic])
             for partition, packed in zip(partitions, values, strict=True):
                 self._stamped[topic, task.name, partition].append((packed, sent.stamp))
-
-    def _note_numbers(self, sent: OutputRecords, kinds: set[type]) -> None:
-        if int in kinds:
-            self.whole_number_key_types.add((sent.node.name, int))
-        if float in kinds and any(type(k) is float and k.is_integer() for k in sent.batch.keys):
-            self.whole_number_key_types.add((sent.node.name, float))
 
     def _mark(self, writer: str, marked: SentWatermark) -> None:
         topic = self._layout.topology.repartition_topic(marked.node)

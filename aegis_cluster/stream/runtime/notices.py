@@ -50,7 +50,7 @@ class WorkerWarnings:
         self._reasons: dict[str, str] = {}
         self._dead_letter_topic = dead_letter_topic
         self._unmatched = 0
-        self._whole_keys: set[tuple[str, type]] = set()
+
         self._quiet_until = 0.0
         self._awaited: dict[tuple[str, tuple[str, int]], float] = {}
         """Since when each task has waited for the same upstream task at the same position."""
@@ -69,14 +69,6 @@ class WorkerWarnings:
         self._late += cycle.dropped
         self._ahead += cycle.ahead
         self._unmatched += cycle.counts["unmatched"]
-        for step, kind in cycle.whole_number_key_types - self._whole_keys:
-            self._whole_keys.add((step, kind))
-            if {(step, int), (step, float)} <= self._whole_keys:
-                LOG.warning(
-                    "%s has keys such as 17 and keys such as 17.0 in %s, which count as different."
-                    " To make them one key, give key_by() equal_numbers=True.",
-                    *(self._application, step),
-                )
 
     def add_passed_over(self, cycle: CommitCycle) -> None:
         """Count the failures of a commit, and the records that have missed some results."""

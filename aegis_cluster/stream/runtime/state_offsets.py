@@ -48,6 +48,7 @@ class SourceProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     generation: of the deployment that has committed it.
     filled: the next offset of an unfinished fill.
     last: the checkpoint after the last record that was processed.
+    is_recreated: the state has the records of an earlier topic of this name. It is never stored.
     """
 
     log: int
@@ -55,6 +56,7 @@ class SourceProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     generation: int = 0
     filled: int | None = None
     last: Point | None = None
+    is_recreated: bool = False
 
     def filled_until(self, deployment: Deployment) -> int | None:
         """Return the offset at which the deployment's fill goes on; None if it is done."""
@@ -72,13 +74,10 @@ async def read_entries(
             with suppress(msgspec.DecodeError, UnicodeError):  # of another program
                 entries[keys[key]] = msgspec.json.decode(value, type=SourceProgress)
     renewed = [partition for partition, log in logs.items() if entries[partition].log != log]
-    for name in sorted({partition.topic for partition in renewed}):
-        LOG.warning(
-            "Topic %s was created again. The state of %s keeps the records of the old one; `aegis"
-            " stream reset %s` begins without them. %s",
-            *(name, app.id, app.id, RESET_CAVEAT),
-        )
-    entries |= {p: SourceProgress(logs[p], generation=entries[p].generation) for p in renewed}
+    entries |= {
+        p: SourceProgress(logs[p], generation=entries[p].generation, is_recreated=True)
+        for p in renewed
+    }
     return entries
 
 
@@ -125,10 +124,10 @@ def with_advice(topology: Topology, error: OffsetOutOfRange) -> AegisError:
     return loss(topology.application_id, partition, at["have"], kept)
 
 
-async def losses(app: Application, topology: Topology, deployment: Deployment) -> list[str]:
+async def losses(app: Application, topology: Topology, deployment: Deployment) -> list[AegisError]:
     """Return the error of each task whose partition does not continue where it has stopped."""
     positions = await app.positions()
-    errors = []
+    errors: list[AegisError] = []
     entries = await read_entries(
         app, app.logs(filter(topology.feeds_state, topology.source_topics))
     )
@@ -137,12 +136,12 @@ async def losses(app: Application, topology: Topology, deployment: Deployment) -
         group = positions.get(partition)
         offset = entry.offset if group is None else group.offset
         try:
-            await _require_history(app, partition, entry, group, deployment)
+            await _require_history(app, topology, partition, entry, group, deployment)
             if offset is not None and partition.topic not in table_feeds(topology):
                 await _require_continuity(app, partition, Point(offset))
         except OffsetOutOfRange as error:
-            errors.append(str(error))
-    return errors
+            errors.append(error)
+    return [*{str(error): error for error in errors}.values()]
 
 
 async def _require_continuity(app: Application, partition: TopicPartition, point: Point) -> None:
@@ -152,12 +151,26 @@ async def _require_continuity(app: Application, partition: TopicPartition, point
 
 async def _require_history(
     app: Application,
+    topology: Topology,
     partition: TopicPartition,
     entry: SourceProgress,
     group: GroupPosition | None,
     deployment: Deployment,
 ) -> None:
     """Raise `OffsetOutOfRange` if the state has records that their source no longer knows."""
+    # A reset has accepted the logs in `floors`. The rows of a feed are recognised by their keys.
+    if (
+        entry.is_recreated
+        and entry.log not in deployment.floors
+        and not topology.is_read_as_changes(partition.topic)
+    ):
+        raise OffsetOutOfRange(
+            f"Topic {partition.topic} was created again, and the state of {app.id} has the records"
+            f" of the old one. Stop its workers. Then `aegis stream reset {app.id}` begins without"
+            f" them, or `aegis stream reset {app.id} --keep-state` adds the new records to them."
+            f" {RESET_CAVEAT}",
+            topic=partition.topic,
+        )
     last = entry.last
     if last is None or last.offset <= deployment.floors.get(entry.log, 0):
         return
@@ -225,10 +238,14 @@ class OwnOffsets:
         # A rebuild of materialized tables pauses the partition while it replays earlier rows.
         if isinstance(task, BackfillTask) or task.rebuild.is_pausing:
             subscriber.pause([partition])
-        if group is None or not self._topology.feeds_state(partition.topic):
+        if not self._topology.feeds_state(partition.topic):
             return
-        if entry is not None:
-            await _require_history(self._app, partition, entry, group, self._deployment)
+        if entry is not None and (group is not None or entry.is_recreated):
+            await _require_history(
+                self._app, self._topology, partition, entry, group, self._deployment
+            )
+        if group is None:
+            return
         may_skip_gap = has_gap and partition.topic in table_feeds(self._topology)
         offset = group.offset if may_skip_gap else await self._right_offset(partition, task, group)
         if has_gap and not may_skip_gap:  # its streams would miss records, too
@@ -238,7 +255,7 @@ class OwnOffsets:
             await subscriber.consumer.membership.commits.move(
                 partition, offset, self._app.engine.deadline(None)
             )
-            LOG.warning(
+            LOG.info(
                 "The committed offset of %s in %s was %d, which does not fit its state, so it"
                 " resumes at %d. `aegis stream reset %s` moves offsets and state together. %s",
                 *(self._app.id, partition, group.offset, offset, self._app.id, RESET_CAVEAT),

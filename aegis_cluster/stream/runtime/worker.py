@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -20,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from aegis_cluster.basics import arguments
-from aegis_cluster.basics.concurrency.failure import caused_by
+from aegis_cluster.basics.concurrency.failure import FirstError, caused_by
 from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
 from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.health import Health
@@ -361,6 +362,8 @@ class StreamWorker(BackgroundActivity):
                 await self._member.run(self._work)
                 while self._member.is_outgrown and await self._plan_again():
                     await self._member.run(self._work)
+            with suppress(AegisError):  # the failure itself is reported
+                await self._after_failure(self._member.failure)
         except asyncio.CancelledError as error:
             if self._main is None or self._main.cancelling():
                 raise
@@ -371,6 +374,9 @@ class StreamWorker(BackgroundActivity):
             self._tasks.files.folder.close()
 
     async def _redeploy(self) -> TopicLayout:
+        raise NotImplementedError
+
+    async def _after_failure(self, failure: FirstError) -> None:
         raise NotImplementedError
 
     async def _plan_again(self) -> bool:

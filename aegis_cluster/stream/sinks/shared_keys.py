@@ -21,8 +21,10 @@ def keyed_sink(node: Node, compacted: Collection[str]) -> str:
     return ""
 
 
-def shared_key_warnings(topology: Topology, compacted: Collection[str]) -> Iterator[str]:
-    """Yield a sentence for each sink in which different results replace each other."""
+def sinks_with_shared_keys(
+    topology: Topology, compacted: Collection[str]
+) -> Iterator[tuple[Node, str]]:
+    """Yield each sink in which different results would replace each other, with the remedy."""
     for node in topology.nodes:
         if not (sink := keyed_sink(node, compacted)):
             continue
@@ -34,9 +36,14 @@ def shared_key_warnings(topology: Topology, compacted: Collection[str]) -> Itera
             names += [step.name for step in totals]
         if names:
             yield (
-                f"different results of {' and '.join(dict.fromkeys(names))} have the same key, and"
-                f" {sink} keeps only the last one. Give each its own key with key_by(), or call"
-                " to_table() before the sink if the last one is meant."
+                node,
+                (
+                    f"Different results of {' and '.join(dict.fromkeys(names))} have the same key,"
+                    f" and"
+                    f" {sink} would keep only the last one. Give each its own key with key_by(),"
+                    f" or call"
+                    " to_table() before the sink if the last one is meant."
+                ),
             )
 
 

@@ -160,7 +160,7 @@ class Windows(Processor):
     def steps(self, app: StreamProcessor) -> Stream:
         customers = app.table("customers", name="customers")
         joined = app.source("orders").join(customers, lambda *both: [*both], name="lookup")
-        return joined.window(f"{WINDOW_MS}ms").aggregate(Terms(), name="windows")
+        return joined.window(f"{WINDOW_MS}ms", grace=0).aggregate(Terms(), name="windows")
 
     def result(self) -> Iterable[ResultRow]:
         sent = self.cluster.records(f"of-{self.group}")

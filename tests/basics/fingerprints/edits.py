@@ -322,4 +322,94 @@ STATEFUL = {
 }
 """Programs whose variables change while they run. The edit is a call."""
 
-EDITS = OWN_CODE | PARTIALS | USED | HARMLESS | STATEFUL
+
+def with_array(value: str, use: str = "float(VALUE[0])") -> Edit:
+    return Edit(f"import array, numpy, pyarrow\nVALUE = {value}\ndef convert(n): return {use}")
+
+
+ARRAYS = {
+    "array": with_array("array.array('d', [«2|3»])"),
+    "NumPy array": with_array("numpy.array([«2|3»])"),
+    "middle of a long array": with_array("numpy.arange(5000) == «2000|2001»", "VALUE.argmax()"),
+    "shape of an array": with_array("numpy.zeros((«2, 3|3, 2»))", "len(VALUE)"),
+    "array of objects": with_array("numpy.array([Decimal(«2|3»)])"),
+    "NumPy number": with_array("numpy.int64(«2|3»)", "int(VALUE)"),
+    "NumPy function": with_array("numpy.«sin|cos»", "float(VALUE(n))"),
+    "Arrow array": with_array("pyarrow.array([«2|3»])", "VALUE[0].as_py()"),
+}
+
+NAMED = {
+    "swapped parameters": Edit(
+        "def less(«a, b): return a - b|b, a): return b - a»\ndef convert(n): return less(a=n, b=1)"
+    ),
+    "function of another module": Edit(
+        "from «math|cmath» import sqrt\nconvert = lambda n: sqrt(n)"
+    ),
+    "second lambda of a line": Edit("_, convert = (lambda n: n * 2), (lambda n: n * «2|3»)"),
+    "nested lambda": Edit("convert = (lambda: lambda n: n * «2|3»)()"),
+    "effect in a log": Edit("def convert(n):\n rest = [n, 1]\n« print(rest.pop())\n|» return rest"),
+    "class of an exception": Edit(
+        "def convert(n):\n try: raise «KeyError|OSError»('no')\n except LookupError: return 0\n"
+        " except OSError: return 1"
+    ),
+    "other object of a library": Edit(
+        "import random\na, b = random.Random(1), random.Random(2)\n"
+        "def convert(n): return «a|b».getstate()"
+    ),
+    "decorated method": Edit(
+        "def logged(f): return functools.wraps(f)(lambda *args: f(*args))\n"
+        "class Rule:\n def rate(self): return «2|3»\n @logged\n def run(self, n): return"
+        " self.rate()\n"
+        "rule = Rule()\ndef convert(n): return rule.run(n)"
+    ),
+}
+"""Edits that a fingerprint without names or logging could overlook."""
+
+LOG = "import logging\nlog = audit = logging.getLogger('shop')\ndef convert(n):\n"
+
+INCIDENTAL = {
+    "logging": Edit(LOG + "«| audit.info('%s', n)\n» return n"),
+    "conditional logging": Edit(LOG + "«| if n > 9: log.warning(f'{n} is large')\n» return n"),
+    "logging module": Edit(LOG + " logging.«info('a')|debug('b %s', n)»\n return n"),
+    "timed logging": Edit(
+        "import time\n" + LOG + "«| begun = time.time()\n log.info(time.time() - begun)\n» return n"
+    ),
+    "logged exception": Edit(
+        LOG + " try: return 1 / n\n except OSError«: pass| as error: log.error(error)»"
+    ),
+    "printed start time": Edit("STARTED = «1|2»\ndef convert(n):\n print(STARTED)\n return n"),
+    "text of an exception": Edit(
+        "def convert(n):\n if n < 0: raise ValueError(«'bad'|f'{n} is negative'»)\n return n"
+    ),
+    "text in a variable": Edit(
+        "def convert(n):\n if n < 0:\n  text = '«a|b»'\n  raise ValueError(text)\n return n"
+    ),
+    "text of an assertion": Edit("def convert(n):\n assert n, '«a|b»'\n return n"),
+    "renamed helper": Edit(
+        "def «scale(n): return n * 2\nconvert = lambda n: scale|times(m): return m * 2\nconvert ="
+        " lambda n: times»(n)"
+    ),
+    "renamed constant": Edit(
+        "«RATE = 2\nconvert = lambda n: RATE|TAX = 2\nconvert = lambda n: TAX» * n"
+    ),
+    "named constant": Edit("RATE = 2\ndef convert(n): return n * «2|RATE»"),
+    "renamed method": Edit(
+        "class Rule:\n def «a(self): return 2\n def run(self, n): return self.a|"
+        "b(self): return 2\n def run(self, n): return self.b»()\nconvert = Rule().run"
+    ),
+    "style of an import": Edit(
+        "import math\nfrom math import floor\ndef convert(n): return «math.floor|floor»(n)"
+    ),
+    "import moved inside": Edit(
+        "import math\ndef convert(n):\n«| import math\n» return math.floor(n)"
+    ),
+    "lambda as a function": Edit("«convert = lambda n: n|def convert(n): return n» * 2"),
+    "unrelated setting": Edit(
+        "@dataclasses.dataclass\nclass Settings:\n rate: int\n port: int\n"
+        " def scale(self, n): return n * self.rate\nsettings = Settings(2, «80|81»)\n"
+        "def convert(n): return settings.scale(n)"
+    ),
+}
+"""Edits that change no result, which only the source of a function shows."""
+
+EDITS = OWN_CODE | PARTIALS | USED | ARRAYS | NAMED | HARMLESS | INCIDENTAL | STATEFUL

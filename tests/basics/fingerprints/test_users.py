@@ -2,26 +2,42 @@
 
 from __future__ import annotations
 
+import linecache
 import os
 import subprocess
 import sys
+from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
 import pytest
 
+from aegis_cluster.basics.fingerprints.upgrades import fingerprint_07, renewed
+from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint
 from aegis_cluster.event.fingerprint import SnapshotInputs
 from aegis_cluster.event.projections.decoding import Decoding
 from aegis_cluster.stream import Aggregator, StreamProcessor, Sum, changes
 from aegis_cluster.stream.deployments.deployment import Deployment, stored_steps
 from aegis_cluster.stream.deployments.diff import diff
-from tests.basics.fingerprints.edits import EDITS, OWN_CODE, PARTIALS, USED
+from tests.basics.fingerprints.edits import (
+    ARRAYS,
+    EDITS,
+    INCIDENTAL,
+    NAMED,
+    OWN_CODE,
+    PARTIALS,
+    USED,
+)
+from tests.needs import OTHER_PYTHON, needs_other_python
 
 PAID = frozenset({"Paid"})
 
 
-def loaded(program: str, module: str = "shop"):
+def loaded(program: str, module: str = "shop", *, has_source: bool = True):
+    file = f"{module} {hash(program)} {has_source}"
+    if has_source:
+        linecache.cache[file] = len(program), None, program.splitlines(keepends=True), file
     scope = {"__name__": module}
-    exec(compile(program, module, "exec", dont_inherit=True), scope)
+    exec(compile(program, file, "exec", dont_inherit=True), scope)
     return scope["convert"]
 
 
@@ -40,18 +56,12 @@ def stored_decoding(function) -> Decoding:
     return Decoding.read(str(decoding.joined(decoding, PAID)))
 
 
-def projections_stop(old, new) -> bool:
-    """With `strict_upcasters`."""
+def projections_notice(old, new) -> bool:
     return bool(stored_decoding(old).difference(decoding_of(new), PAID))
 
 
-def projections_notice(old, new) -> bool:
-    possible = stored_decoding(old).possible_difference(decoding_of(new))
-    return bool(possible) or projections_stop(old, new)
-
-
 def processor(build) -> StreamProcessor:
-    app = StreamProcessor(None, "app")
+    app = StreamProcessor(None, "app", on_edit="refuse")
     orders, users = (app.table(changes("shop", name)) for name in ("orders", "users"))
     build(orders, users).sink("out")
     return app
@@ -77,15 +87,21 @@ def live_tables_notice(old, new) -> bool:
 USERS = snapshots_notice, projections_notice, live_tables_notice
 
 
-@pytest.mark.parametrize("name", EDITS)
-def test_an_edit_is_noticed_if_and_only_if_it_may_change_a_result(name):
-    old, same, new = map(loaded, (EDITS[name].before, EDITS[name].before, EDITS[name].after))
-    is_own = name in OWN_CODE | PARTIALS
-    matters = is_own or name in USED
+@pytest.mark.parametrize(
+    ("name", "has_source"),
+    [
+        *((name, True) for name in EDITS),
+        *((name, False) for name in EDITS if name not in INCIDENTAL | NAMED),
+    ],
+)
+def test_an_edit_is_noticed_if_and_only_if_it_may_change_a_result(name, has_source):
+    programs = EDITS[name].before, EDITS[name].before, EDITS[name].after
+    old, same, new = (loaded(program, has_source=has_source) for program in programs)
+    matters = name in OWN_CODE | PARTIALS | USED | ARRAYS | NAMED
     for notices in USERS:
         assert notices(old, new) == matters, notices.__name__
         assert not notices(old, same), notices.__name__
-    assert projections_stop(old, new) == is_own
+
     if name != "extent of a try":
         assert (repr(old(5)) != repr(new(5))) == matters, "the table is wrong"
 
@@ -178,3 +194,59 @@ def test_the_methods_of_an_aggregator_count(monkeypatch):
 def test_a_long_chain_of_values_has_a_fingerprint():
     program = "VALUE = []\nfor _ in range(5000): VALUE = [VALUE]\ndef convert(n): return VALUE"
     assert not live_tables_notice(loaded(program), loaded(program))
+
+
+def test_an_edit_within_a_local_import_counts(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+
+    def version(rate, statement, has_source):
+        (tmp_path / "local_rates.py").write_text(f"RATE = {rate}\ndef scale(n): return n * RATE")
+        monkeypatch.delitem(sys.modules, "local_rates", raising=False)
+        function = loaded(f"def convert(n):\n {statement}", has_source=has_source)
+        return fingerprint(function, FingerprintScope.APPLICATION)
+
+    for statement in (
+        "from local_rates import RATE; return n * RATE",
+        "from local_rates import scale as times; return times(n)",
+        "import local_rates; return local_rates.scale(n)",
+    ):
+        for has_source in (True, False):
+            old, same, new = (version(rate, statement, has_source) for rate in (2, 2, 30))
+            assert old == same != new, statement
+    del sys.modules["local_rates"]
+
+
+def test_a_file_that_changed_after_its_import_is_not_taken_for_the_running_code(tmp_path):
+    def imported(factor):
+        file.write_text(f"def convert(n): return n * {factor}")
+        exec(
+            compile(file.read_text(), file, "exec", dont_inherit=True),
+            scope := {"__name__": "shop"},
+        )
+        return scope["convert"]
+
+    file = tmp_path / "shop.py"
+    old, new = imported(2), imported(100)
+    assert live_tables_notice(old, new)
+
+
+def test_a_fingerprint_of_release_07_is_renewed_only_for_the_same_code_and_python():
+    scope = FingerprintScope.APPLICATION
+    old, new = (loaded(f"def convert(n): return n * {factor}") for factor in (2, 3))
+    stored = fingerprint_07(old, scope)
+    assert renewed(stored, old, scope) == fingerprint(old, scope)
+    assert renewed(stored, new, scope) == stored
+    foreign = stored.replace(sys.implementation.cache_tag, "cpython-39")
+    assert renewed(foreign, old, scope) == foreign
+
+
+@needs_other_python
+def test_another_python_has_the_same_fingerprints():
+    script = Path(__file__).with_name("printing.py")
+    here, there = (
+        subprocess.check_output([python, script], text=True).splitlines()
+        for python in (sys.executable, OTHER_PYTHON)
+    )
+    assert len(here) > 100
+    assert here == there

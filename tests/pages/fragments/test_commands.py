@@ -129,7 +129,7 @@ def test_processors(engine):
     for topic in ("shop-events", "out"):
         engine.create_topic(topic)
     engine.publish_many("shop-events", list(range(19)))
-    aegis(fragment("reference/streams", "stream plan"))
+    aegis(fragment("reference/streams", "aegis plan"))
     with pytest.raises(ProcessingFailed):
         process()
     aegis(fragment("reference/streams", "stream skip"))

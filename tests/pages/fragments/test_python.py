@@ -165,7 +165,7 @@ def test_steps_get_whole_records_and_idle_windows_close():
     code = fragment("reference/streams", "close_after_idle")
     processor = execute(code, engine=None)["processor"]
     orders = processor.source("orders")
-    counts = orders.window("1h").aggregate(Count())
+    counts = orders.window("1h", grace=0).aggregate(Count())
     mapping, peeking = fragment("reference/streams", "orders.peek").splitlines()
     value_of(mapping, counts=counts).sink("hours")
     execute(peeking, orders=orders)
@@ -290,7 +290,7 @@ def test_all_writers_reach_postgres(server, tmp_path):
         fragment("reference/streams", "DatabaseSink("),
         url=url,
         upsert="INSERT INTO counts VALUES (%s, %s, %s)",
-        counts=orders.window("1h").aggregate(Count()),
+        counts=orders.window("1h", grace=0).aggregate(Count()),
     )
 
     async def work(engine):

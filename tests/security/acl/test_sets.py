@@ -90,7 +90,9 @@ def test_a_processor_with_state_a_repartition_and_dead_letters(tmp_path):
     async def work(engine):
         processor = StreamProcessor(engine, "count", state_dir=tmp_path, on_error="dead_letter")
         by_room = processor.source("in").key_by(lambda reading: reading["room"])
-        by_room.window(timedelta(seconds=1)).aggregate({"n": Count()}, name="totals").sink("out")
+        by_room.window(timedelta(seconds=1), grace=0).aggregate({"n": Count()}, name="totals").sink(
+            "out"
+        )
         async with await processor.start() as running:
             assert (await first_of(engine, "count.dead")).payload == {}
             while not await running.query("hall"):  # noqa: ASYNC110 - state has no event

@@ -1,4 +1,4 @@
-"""An edited function of a live table gets a warning, a rebuild or a refusal."""
+"""An edited function of a live table has it rebuilt, but not in turns."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from aegis_cluster import sync
 from aegis_cluster.errors import TopologyChanged
 
 
-def test_each_choice(tmp_path, caplog):
+def test_each_choice(tmp_path):
     def results(function, on_edit):
         app = sync.StreamProcessor(engine, "app", on_edit=on_edit)
         app.table("prices").map(function).sink("out")
@@ -23,7 +23,8 @@ def test_each_choice(tmp_path, caplog):
         assert results(lambda price: price * 2, "refuse") == [20]
         with pytest.raises(TopologyChanged, match="revision=1"):
             results(lambda price: price * 3, "refuse")
-        assert results(lambda price: price * 3, "warn") == [20]
-        assert "on_edit='rebuild'" in caplog.text
-        assert sorted(results(lambda price: price * 3, "rebuild")) == [20, 30]
+        assert sorted(results(lambda price: price * 3, None)) == [20, 30]
         assert sorted(results(lambda price: price * 3, "refuse")) == [20, 30]
+        for on_edit in (None, "rebuild"):
+            with pytest.raises(TopologyChanged, match="has replaced this version"):
+                results(lambda price: price * 2, on_edit)

@@ -99,19 +99,13 @@ def snapshot_rows(shop):
 
 
 @pytest.mark.parametrize("partitions", [3, 1])
-def test_a_higher_revision_sends_the_difference_without_the_feed(shop, partitions, caplog):
-    caplog.set_level("WARNING", "aegis_cluster")
+def test_a_higher_revision_sends_the_difference_without_the_feed(shop, partitions):
     capture(shop, partitions=partitions)
     assert finish(shop, report(shop)) == sorted(REVENUE.items())
     shop.expire("shop")
     assert not shop.plan(report(shop)).warnings
 
-    for _ in range(2):
-        (warning,) = shop.plan(report(shop, without="Ghana")).warnings
-        assert "function of sums has changed" in warning
-        assert finish(shop, report(shop, without="Ghana")) == []
-    assert caplog.text.count(warning) == 2
-
+    shop.refusal(report(shop, without="Ghana", on_edit="refuse"), "The state of sums was")
     revised = report(shop, without="Ghana", revision=1)
     assert shop.actions(revised)["sums"] == "filled"
     assert finish(shop, revised) == [("Ghana", None)]

@@ -1,4 +1,4 @@
-"""Finds what is allowed in a topology, but is likely to lose or duplicate results."""
+"""Refuses topologies whose sinks would lose or duplicate results."""
 
 from __future__ import annotations
 
@@ -8,34 +8,36 @@ from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint
+from aegis_cluster.errors import ConfigError
 from aegis_cluster.stream.aggregates import Aggregator
-from aegis_cluster.stream.node_specs import Sink, StreamJoin, WindowAggregate
-from aegis_cluster.stream.sinks.shared_keys import shared_key_warnings
+from aegis_cluster.stream.node_specs import Sink
+from aegis_cluster.stream.sinks.shared_keys import sinks_with_shared_keys
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node, Topology
 
 
-def topology_warnings(topology: Topology, compacted: Collection[str]) -> list[str]:
-    """Return the warnings for a start or a plan.
+def topology_refusals(topology: Topology, compacted: Collection[str]) -> list[ConfigError]:
+    """Return the refusals, each with the line of its sink.
 
     compacted: the sink topics that are compacted.
     """
-    return [
-        *_missing_graces(topology),
-        *_duplicate_sinks(topology),
-        *shared_key_warnings(topology, compacted),
-    ]
+    found = *_duplicate_sinks(topology), *sinks_with_shared_keys(topology, compacted)
+    return [ConfigError(f"{sink.line}: {text}", key="sink") for sink, text in found]
 
 
-def _duplicate_sinks(topology: Topology) -> Iterator[str]:
+def _duplicate_sinks(topology: Topology) -> Iterator[tuple[Node, str]]:
     sinks = [node for node in topology.nodes if isinstance(node.spec, Sink)]
     for first, second in combinations(sinks, 2):
         if first.spec == second.spec and _is_copy(topology, first, second):
             yield (
-                f"{first.name} and {second.name} follow the same steps, so {first.spec.topic} gets"
-                " each result twice. If a notebook's cell was run again, create the"
-                " StreamProcessor in the cell that adds its steps."
+                second,
+                (
+                    f"{first.name} and {second.name} follow the same steps, so {first.spec.topic}"
+                    f" would get"
+                    " each result twice. If a notebook's cell was run again, create the"
+                    " StreamProcessor in the cell that adds its steps."
+                ),
             )
 
 
@@ -67,17 +69,3 @@ def _options(spec: Any) -> list[Any]:
         else value
         for value in values
     ]
-
-
-def _missing_graces(topology: Topology) -> Iterator[str]:
-    by_records = [topic for topic in topology.task_topics if topic not in topology.by_clock]
-    numbers = {node.number for topic in by_records for node in topology.steps(topic)}
-    for node in topology.nodes:
-        is_timed = isinstance(node.spec, WindowAggregate | StreamJoin) and node.number in numbers
-        if is_timed and not node.spec.has_grace:
-            call = "window" if isinstance(node.spec, WindowAggregate) else "join"
-            yield (
-                f"{node.name} has no grace=, so a record that is only a moment behind another one"
-                f' can miss its result. Give {call}() a grace such as grace="5s", or grace=0 if'
-                " records come in the order of their times."
-            )
