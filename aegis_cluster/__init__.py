@@ -110,6 +110,7 @@ if TYPE_CHECKING:
     from aegis_cluster.errors import ProducerFenced as ProducerFenced
     from aegis_cluster.errors import Refused as Refused
     from aegis_cluster.errors import RequestTimeout as RequestTimeout
+    from aegis_cluster.errors import ResultExpired as ResultExpired
     from aegis_cluster.errors import ResultTimeout as ResultTimeout
     from aegis_cluster.errors import SignalTimeout as SignalTimeout
     from aegis_cluster.errors import TaskCancelled as TaskCancelled
@@ -117,6 +118,7 @@ if TYPE_CHECKING:
     from aegis_cluster.errors import TaskFailed as TaskFailed
     from aegis_cluster.errors import TaskNotFound as TaskNotFound
     from aegis_cluster.errors import TopicExists as TopicExists
+    from aegis_cluster.errors import TopicFull as TopicFull
     from aegis_cluster.errors import TopicNotFound as TopicNotFound
     from aegis_cluster.errors import TransactionAborted as TransactionAborted
     from aegis_cluster.errors import Unauthorized as Unauthorized
@@ -161,6 +163,7 @@ _names, _find = lazy_imports(
         " LockLost MessageTooLarge Misuse"
         " OutcomeUnknown PartlyPublished ProducerFenced Refused RequestTimeout"
         " ResultTimeout SignalTimeout TaskCancelled TaskExpired TaskFailed TaskNotFound"
+        " ResultExpired TopicFull"
         " TopicExists TopicNotFound TransactionAborted Unauthorized Unavailable"
         " UnsupportedPayload WorkflowChanged",
         "ids": "TopicPartition",

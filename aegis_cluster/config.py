@@ -58,8 +58,6 @@ class ConsumerSettings:
     """`[streaming.consumer]`: the defaults of subscribers."""
 
     max_poll_records: int = setting(integer(1, limits.BATCH_RECORDS_MAX), default=500)
-    auto_commit: bool | None = setting(BOOLEAN, default=None)
-    """Whether consumers commit automatically. None: each call has its own default."""
     session_timeout_ms: int = setting(
         duration(limits.SESSION_TIMEOUT_MS_MIN, limits.SESSION_TIMEOUT_MS_MAX),
         default=30_000,

@@ -198,6 +198,10 @@ class DiskFull(Refused):
     retriable = True
 
 
+class TopicFull(Refused):
+    """The unfinished work of a queue fills a partition up to its `retention_bytes`."""
+
+
 class Unauthorized(Refused):
     """The other side does not accept our key."""
 
@@ -359,7 +363,11 @@ class TaskCancelled(AegisError):
 
 
 class TaskExpired(AegisError):
-    """A task was not begun before its expiry, or its result is no longer kept."""
+    """A task did not run to its end, because it has expired or was skipped."""
+
+
+class ResultExpired(AegisError):
+    """A task has succeeded, but its result is no longer kept."""
 
 
 class QueryFailed(AegisError):

@@ -192,8 +192,6 @@ TASK_RESULT_MS_DEFAULT: Final = 24 * 3_600_000
 TASK_KEPT_MS_MAX: Final = MESSAGE_DELAY_MS_MAX
 TASK_NAME_KEPT_MS: Final = 366 * 24 * 3_600_000
 """How long the name of a task is known if its topic keeps messages for ever."""
-TASK_FAILURE_KEPT_MS: Final = 366 * 24 * 3_600_000
-"""How long an unresolved failure is kept, unless its queue has `keep_unfinished`."""
 TASK_FUNCTIONS_COUNTED_MAX: Final = 500
 """The functions of one queue whose runs are counted separately."""
 TASK_PURGES_KEPT: Final = 100
@@ -202,7 +200,7 @@ TASK_UNFLUSHED_BYTES_MAX: Final = 32 * MIB
 TASK_UNIQUE_NAMES_MAX: Final = 200_000
 """The unique names of one topic that have an unfinished task."""
 TASK_CANCELLED_RUNS_MAX: Final = 100_000
-"""The ranges of cancelled tasks that are remembered of one partition."""
+"""The ranges of cancelled tasks, and of succeeded ones, that are remembered of one partition."""
 TASKS_WATCHED_MAX: Final = 500_000
 """The tasks of one topic for which clients wait."""
 WORKFLOW_ENTRIES_MAX: Final = 20_000
@@ -465,7 +463,7 @@ KAFKA_WRITES_IN_FLIGHT_BYTES_MAX: Final = 8 * MIB
 """No more of them begin while they have so many bytes."""
 KAFKA_NAME_BYTES_MAX: Final = 32_767
 """The name of a group, a member or a transactional id: the longest text in Kafka's protocol."""
-KAFKA_PARTITIONS_DEFAULT: Final = 4
+KAFKA_PARTITIONS_DEFAULT: Final = 1
 """The partitions of a topic that a client creates without giving a number."""
 KAFKA_SHARE_SESSIONS_MAX: Final = 2_000
 """Share sessions at one gateway. A member of a share group has one at each node."""

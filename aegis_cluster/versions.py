@@ -124,6 +124,17 @@ CLOSED_CLUSTERS: Final = FormatFeature(
 FOLLOWING_TOPICS: Final = FormatFeature(
     "`__cluster` and its snapshots", "the topics whose replicas follow the number of nodes", 8
 )
+TASK_ENDINGS: Final = FormatFeature(
+    "commands in `__subscriptions`, and its snapshots",
+    "the offsets of the tasks that have succeeded; the parked tasks that a new queue inherits",
+    8,
+)
+SEALED_TASK_IDS: Final = FormatFeature(
+    "the headers and results of tasks", "the mark of a task whose ID has a seal", 8
+)
+DECLARED_TOPICS: Final = FormatFeature(
+    "the metadata", "the options that a program has declared for a topic", 8
+)
 
 FORMAT_FEATURES: Final[tuple[FormatFeature, ...]] = tuple(
     value for value in list(globals().values()) if isinstance(value, FormatFeature)

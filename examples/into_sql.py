@@ -48,7 +48,7 @@ def main() -> None:
         sales = [{"shop": shop, "amount": 5} for shop in ("Oslo", "Rome") * 50]
         engine.publish_many("sales", sales, keys=[sale["shop"] for sale in sales])
 
-        subscriber = engine.subscribe("sales", start="earliest", group="sums")
+        subscriber = engine.subscribe("sales", group="sums")
         subscriber.on_assigned = lambda _: resume(subscriber)
         with subscriber:
             while batch := subscriber.poll_batch(timeout=2):

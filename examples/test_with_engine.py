@@ -49,7 +49,7 @@ def orders(run, engine):
 
 async def bill(orders) -> int:
     """Sum up the orders that are new since the last call."""
-    async with orders.subscribe(group="billing", start="earliest") as new:
+    async with orders.subscribe(group="billing") as new:
         return sum(order.payload["amount"] for order in await new.poll(timeout=1))
 
 

@@ -77,13 +77,11 @@ class TestStreaming:
         file = self.write(tmp_path, "[streaming.consumer]\nmax_poll_records = 1\n")
         environ = {
             "AEGIS_STREAMING__CONSUMER__MAX_POLL_RECORDS": "2",
-            "AEGIS_STREAMING__CONSUMER__AUTO_COMMIT": "true",
             "AEGIS_STREAMING__MAX_MESSAGE_SIZE": "2MB",
             "AEGIS_BOOTSTRAP": "tcp://127.0.0.1:7101",
         }
         of_environment = load_streaming_config(file, environ=environ)
         assert of_environment.consumer.max_poll_records == 2
-        assert of_environment.consumer.auto_commit is True
         assert of_environment.max_message_bytes == 2 * limits.MIB
         arguments: dict[str, object] = {
             "streaming.consumer.max_poll_records": 3,
@@ -99,8 +97,8 @@ class TestStreaming:
             ("[streaming]\nmax_message_siez = 1\n", "did you mean `streaming.max_message_size`"),
             ('[streaming]\nmax_message_size = "1XB"\n', '`streaming.max_message_size` is "1XB"'),
             ('[streaming]\nmax_message_size = "1TB"\n', "from 1 to 8388608 bytes"),
-            ("[streaming.consumer]\nauto_commit = 1\n", "is 1; allowed: true or false"),
-            ('[streaming.consumer]\nauto_commit = "yes"\n', 'is "yes"; allowed: true or false'),
+            ("[streaming.kafka]\ncreate_topics = 1\n", "is 1; allowed: true or false"),
+            ('[streaming.kafka]\ncreate_topics = "yes"\n', 'is "yes"; allowed: true or false'),
             ("[streaming.consumer]\nmax_poll_records = true\n", "is true; allowed: a whole number"),
             ("[streaming.consumer]\nmax_poll_records = 0\n", "from 1 to 100000"),
             ("[streaming.consumer]\nsession_timeout = 30000\n", 'a duration such as "5ms"'),
@@ -129,7 +127,7 @@ class TestStreaming:
         [
             ("AEGIS_STREAMING__CONSUMER__MAX_POLL", "1", "is not a setting"),
             ("AEGIS_STREAMING__CONSUMER__MAX_POLL_RECORDS", "many", 'is "many"'),
-            ("AEGIS_STREAMING__CONSUMER__AUTO_COMMIT", "maybe", "true or false"),
+            ("AEGIS_STREAMING__KAFKA__CREATE_TOPICS", "maybe", "true or false"),
         ],
     )
     def test_an_invalid_environment_variable_is_named(

@@ -65,7 +65,14 @@ def flatten_runnables(parts: Iterable[object]) -> Iterator[Any]:
         yield from flatten_runnables(part) if isinstance(part, list | tuple) else [part]
 
 
+def is_task_function(given: object) -> bool:
+    """Whether this is a decorated task, which must not be called with the engine."""
+    return hasattr(type(given), "enqueue_blocking")
+
+
 def is_runnable(given: object) -> bool:
+    if is_task_function(given):
+        return False
     is_function = is_async(given) and (
         accepts_arguments(given) or accepts_arguments(given, "engine")
     )

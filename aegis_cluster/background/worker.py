@@ -14,12 +14,16 @@ from aegis_cluster.basics.quantities import Seconds  # noqa: TC001 - editors res
 from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.subscriptions.definitions import DeclaredQueue, describe_type
-from aegis_cluster.client.subscriptions.descriptions import PersistentConfig, PersistentOptions
+from aegis_cluster.client.subscriptions.descriptions import (
+    PersistentConfig,
+    PersistentOptions,
+    without_removed,
+)
 from aegis_cluster.client.subscriptions.handlers import check_handler
 from aegis_cluster.client.subscriptions.job_terms import RunConfig
 from aegis_cluster.client.subscriptions.persistent import _MessageInThread
 from aegis_cluster.client.subscriptions.providing import OpenedQueues
-from aegis_cluster.client.subscriptions.task_runs import name_of_handler
+from aegis_cluster.client.subscriptions.task_runs import is_plain_function, name_of_handler
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.payload_types import TypeOf
@@ -61,7 +65,7 @@ class Worker(BackgroundPart, Generic[ModelT]):
         self.name = arguments.name(name, "name")
         check_handler(handler)
         self.handler = handler
-        given: dict[str, Any] = dict(options)
+        given: dict[str, Any] = without_removed(options)
         of_run = [item.name for item in fields(RunConfig)]
         check_names(given, [*of_run, "type", *(item.name for item in fields(PersistentConfig))])
         self._of_run = {name: given.pop(name) for name in of_run if name in given}
@@ -101,6 +105,7 @@ class Worker(BackgroundPart, Generic[ModelT]):
             list(options),
             name_of_handler(self.handler),
             "" if kind is None else describe_type(kind),
+            is_function=is_plain_function(self.handler),
         )
 
     async def _prepare(

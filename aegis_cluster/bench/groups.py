@@ -102,7 +102,9 @@ async def rebalance(stage: Stage, seconds: float) -> Sample:
     """Seconds from the second member's start until each has half of the partitions, and the longest
     pause of the first member in the partitions that it keeps."""
     got: list[tuple[float, int]] = []
-    config = SubscribeConfig(group_id=f"bench-rebalance-{next(_NUMBERS)}")
+    config = SubscribeConfig(
+        group_id=f"bench-rebalance-{next(_NUMBERS)}", start="latest", ack_mode="manual"
+    )
     async with (
         stage.topic(PARTITIONS) as topic,
         background_tasks(_tick(stage, topic)),

@@ -66,6 +66,7 @@ async def _pipeline(
         group_id=f"bench-pipeline-{number}",
         start=Offset.EARLIEST,
         delivery_mode=mode,
+        ack_mode="manual",
         max_poll_records=PER_COMMIT,
     )
     pipeline = _in_transactions if mode is DeliveryMode.EXACTLY_ONCE else _plainly

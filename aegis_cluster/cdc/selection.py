@@ -39,7 +39,7 @@ class CDCConfig:
         feed's partitions with others of the same name. None: it begins at `start` each time.
     group_id: another name for `name`.
     ack_mode: with AUTO a change is acknowledged when the next one is requested, with MANUAL when
-        `ack()` is called; None: AUTO, unless the settings have `auto_commit = false`.
+        `ack()` is called; None: AUTO.
     on_edit: after an edit, a connector reads its table again, and a named subscription is refused,
         since it would get changes twice. With `"rebuild"`, that gets all changes again from
         `start`. With `"refuse"`, a connector does not read a table again for an edited function.
@@ -77,7 +77,7 @@ class CDCConfig:
         reading = SubscribeConfig(
             group_id=self.name or "any", start=self.start, ack_mode=self.ack_mode
         )
-        object.__setattr__(self, "start", reading.start)
+        object.__setattr__(self, "start", reading.first)
         object.__setattr__(self, "ack_mode", reading.ack_mode)
         if self.operations is not None:
             try:

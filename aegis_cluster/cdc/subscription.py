@@ -104,8 +104,7 @@ class ChangeSubscription:
         self._check_tables = check_tables
         if tuple(tables) == ("*",) and not config.masks and not config.columns:
             self._tables_now = None
-        usual = AckMode.MANUAL if engine.settings.consumer.auto_commit is False else AckMode.AUTO
-        self._ack_mode = config.ack_mode or usual
+        self._ack_mode = config.ack_mode or AckMode.AUTO
         reading = SubscribeConfig(
             group_id=config.name,
             start=config.start,
@@ -201,7 +200,8 @@ class ChangeSubscription:
         if self.delivery.is_interrupted:
             await asyncio.sleep(0)  # raises a cancellation that is still pending
         if not self._subscriber.is_closed:
-            self._fetched.extendleft(reversed(self.delivery.take_back()))
+            again: Sequence[Any] = self._subscriber.consumer.buffer.to_repeat()
+            self._fetched.extendleft(reversed(again))
 
     async def _fetch(self) -> bool:
         """Wait until `_fetched` has a message. Returns False if the subscription is closed."""

@@ -124,18 +124,21 @@ class DeliveryTracker(Generic[T]):
                 unreached = loop.unreached_after(unreached)
         return [self.items[index] for index in unreached or ()]
 
-    def skipped(self) -> Sequence[T]:
-        """Return the item at which a caught error has ended a loop, which `take_back` skips."""
-        if not self.has_failed or self.is_interrupted:
+    def failed(self) -> Sequence[T]:
+        """Return the item at which an error has ended the program's loop, if any."""
+        if not self.has_failed:
             return ()
         unreached = set(map(id, self.unreached(self._asker())))
         return [item for item in self.items if id(item) not in unreached][-1:]
 
-    def take_back(self) -> Sequence[T]:
-        """End the delivery because the program reads on, and return the items to deliver again. A
-        program that has caught an ordinary error skips the item at which it was raised."""
+    def take_back(self, *, repeats_failed: bool = False) -> Sequence[T]:
+        """End the delivery because the program reads on, and return the items to deliver again.
+
+        repeats_failed: also if an ordinary error has ended the program's loop. A reader needs that
+            if reading on acknowledges.
+        """
         again: Sequence[T] = ()
-        if self.is_interrupted:
+        if self.is_interrupted or (repeats_failed and self.has_failed):
             again = self.items
         elif self._unreached or self._loops:
             again = self.unreached(self._asker())

@@ -13,14 +13,29 @@ import inspect
 from collections import deque
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
+from aegis_cluster.errors import Misuse
 from aegis_cluster.host import python_internals
+from aegis_cluster.host.python_internals import running_loop
+
+if TYPE_CHECKING:
+    from types import FrameType
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 Fix = Callable[[Any], Any]
 
 _CONSTANT: Final = frozenset({type(None), bool, int, float, str, bytes})
+
+
+def require_await(name: str, caller: FrameType | None, instead: str = "aegis_cluster.sync") -> None:
+    """Raise `Misuse` if a plain function makes an async call and drops it, so that it never runs.
+    A web framework would report success."""
+    if python_internals.drops_result(caller):
+        raise Misuse(
+            f"{name}() is async, and nothing awaits it here, so it would do nothing. Await it in an"
+            f" `async def` function, or use {instead} in a plain one."
+        )
 
 
 def copies_args(**fix_by_name: Fix) -> Callable[[Method], Method]:
@@ -40,6 +55,8 @@ def copies_args(**fix_by_name: Fix) -> Callable[[Method], Method]:
 
         @functools.wraps(method)
         def call(*arguments: Any, **keywords: Any) -> Any:
+            if running_loop() is None:
+                require_await(method.__name__, python_internals.calling_frame())
             for index, fix in fix_by_index:
                 if index < len(arguments) and type(value := arguments[index]) not in _CONSTANT:
                     arguments = (*arguments[:index], fix(value), *arguments[index + 1 :])
@@ -88,6 +105,8 @@ def copies_message(method: Method) -> Method:
         at: Any = None,
         timeout: Any = None,
     ) -> Any:
+        if running_loop() is None:
+            require_await(method.__name__, python_internals.calling_frame())
         return method(
             self,
             topic,

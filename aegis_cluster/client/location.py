@@ -6,7 +6,6 @@ store its messages without anybody reading them.
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 from collections.abc import Sequence
@@ -36,8 +35,6 @@ _NO_DIRECTORIES: Final = (
     (re.compile(r"[a-z][\w+.-]+:/", re.IGNORECASE), "open() takes a local path, and no URL."),
     (re.compile(r"\$[{\w]|%\w+%"), "Variables in a path are not expanded."),
 )
-
-log = logging.getLogger(__name__)
 
 
 def locate(given: Location | None, default: Location | None) -> Path | list[str]:
@@ -69,18 +66,15 @@ def set_default_location(bootstrap: str | None) -> None:
         os.environ[BOOTSTRAP_VARIABLE] = bootstrap
 
 
-def warn_if_no_directory(path: str | os.PathLike[str]) -> None:
-    """Log a warning for a path that is probably meant as something else than a directory."""
+def check_is_directory(path: str | os.PathLike[str]) -> None:
+    """Raise `ConfigError` for a path that is probably meant as something else than a directory."""
     text = os.fspath(path)
     for pattern, advice in _NO_DIRECTORIES:
         if pattern.match(text):
-            log.warning(
-                "%r is taken as the name of a directory. %s If you mean the directory, begin with"
-                " './'.",
-                without_passwords(text),
-                advice,
+            raise ConfigError(
+                f"{without_passwords(text)!r} does not look like a directory. {advice} If you mean"
+                " the directory, begin with './'."
             )
-            return
 
 
 def _parsed(location: Location) -> Path | list[str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
 from dataclasses import dataclass, field
@@ -64,8 +63,8 @@ NOT_DELIVERED: Final = "This message was not read by a subscriber, so it cannot 
 now_ms: Final = codec.now_ms
 
 
-def _warns_without_payload(message: type[M]) -> type[M]:
-    """Warn about `Message("hello")`, which has a key and no payload.
+def _requires_payload(message: type[M]) -> type[M]:
+    """Refuse `Message("hello")`, which has a key and no payload.
 
     The signature distinguishes `Message("hello")` from `Message(key="hello")` without `*args`,
     which would slow down every message.
@@ -91,11 +90,9 @@ def _warns_without_payload(message: type[M]) -> type[M]:
                 raise TypeError("Message() got multiple values for argument 'key'")
             key = first
             if payload is _LEFT_OUT:
-                warnings.warn(
-                    f"Message({key!r}) has the key {key!r} and no payload, which deletes the key in"
-                    f" a compacted topic. To publish a value, write Message(payload={key!r}); if"
-                    f" this is meant, write Message(key={key!r}).",
-                    stacklevel=2,
+                raise TypeError(
+                    f"Message({key!r:.60}) would have that key and no payload. To publish a value,"
+                    " write Message(payload=…); to delete a key, write Message(key=…)."
                 )
         set_key(self, key)
         set_payload(self, None if payload is _LEFT_OUT else payload)
@@ -151,7 +148,7 @@ class StoredHeaders(dict[str, str | bytes]):
         return kept + [row for row in rows if row[0] not in same]
 
 
-@_warns_without_payload
+@_requires_payload
 @dataclass(frozen=True, slots=True)
 class Message:
     """A message to publish. Its first field is the key: write `Message(payload=…)`.

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from weakref import WeakSet
@@ -36,6 +37,7 @@ IS_HANDLING_EXCEPTION: Final[ContextVar[bool]] = ContextVar("is_failing", defaul
 """Whether the calling thread is handling an exception. The event loop's thread cannot see that."""
 CURRENT_FUNCTION_NAME: Final[ContextVar[str]] = ContextVar("function", default="")
 """The name of the application's function that runs as background work."""
+_POSTPONES_UNSENT: Final[ContextVar[bool]] = ContextVar("postpones_unsent", default=False)
 CLOSE_TIMEOUT_S: Final = 2.0
 """Seconds that a cancelled program, or one ended with Ctrl-C, waits for its messages."""
 _HURRIED: Final = (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit)
@@ -51,6 +53,18 @@ def close_timeout_s(kind: type[BaseException] | None) -> float | None:
     default of `close`."""
     is_hurried = kind is not None and issubclass(kind, _HURRIED)
     return CLOSE_TIMEOUT_S if is_hurried else None
+
+
+@contextmanager
+def postponing_unsent(is_on: bool = True) -> Iterator[None]:
+    """Let `close` raise no failure of messages within a block, so that it hides no other exception.
+    A later `close` of the engine raises it."""
+    token = _POSTPONES_UNSENT.set(is_on)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector ends coroutines in any context
+            _POSTPONES_UNSENT.reset(token)
 
 
 class OpenReader(Protocol):
@@ -158,6 +172,10 @@ class Session:
         """Subscribers, which have to be closed before the producers."""
         self.producers = _Open[OpenProducer]()
         """Producers, which have to be closed before the links."""
+        self.unsent: dict[OpenProducer, BaseException] = {}
+        """For producers that have ended, the first failure that no call has raised."""
+        self.has_transactions = False
+        """Whether it has ever had a transactional producer."""
         self.work = _Open[BackgroundActivity]()
         self.failures: dict[FirstError, None] = {}
         """The failures of background work that no call has raised yet."""
@@ -209,6 +227,15 @@ class Session:
         """Connect to the cluster, with the arguments of `use`. Raises `Unavailable`."""
         self.use(cluster, connect)
         await cluster.connect(cluster.deadline(self.request_timeout))
+
+    def raise_unsent(self, producers: Iterable[OpenProducer]) -> None:
+        """Raise the first failure of these closed producers that nobody has seen. It does not take
+        the place of a cancellation or of Ctrl-C."""
+        if _POSTPONES_UNSENT.get() or isinstance(sys.exception(), _HURRIED):
+            return
+        errors = [self.unsent.pop(producer) for producer in producers if producer in self.unsent]
+        if errors:
+            raise errors[0]
 
     def is_sending(self) -> bool:
         return any(producer._is_sending() for producer in self.producers)  # noqa: SLF001

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import logging
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.lazy_imports import lazy_imports
 from aegis_cluster.basics.options import UNLIMITED as UNLIMITED
 from aegis_cluster.basics.topic_roles import USER, Role
 from aegis_cluster.client.connection import dry_run
-from aegis_cluster.errors import AegisError, InvalidTopic, OutcomeUnknown, TopicExists
+from aegis_cluster.errors import InvalidTopic, OutcomeUnknown, TopicExists
 from aegis_cluster.ids import is_internal_topic
-from aegis_cluster.topic_options import OPTIONS, STORED_OPTIONS
 from aegis_cluster.topic_options import TOPIC_KIND as TOPIC_KIND
 from aegis_cluster.topic_options import TopicChanges as TopicChanges
 from aegis_cluster.topic_options import TopicConfig as TopicConfig
@@ -21,9 +19,6 @@ from aegis_cluster.topic_options import TopicOptions as TopicOptions
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
-    from aegis_cluster.wire.descriptions import TopicInfo
-
-log = logging.getLogger(__name__)
 
 
 async def create_topic(
@@ -34,10 +29,12 @@ async def create_topic(
     *,
     exist_ok: bool = False,
     role: Role = USER,
+    declared: str = "",
 ) -> bool:
     """Create a topic, and return whether it is new. Raises `TopicExists`, `InvalidTopic`,
     `NotEnoughReplicas`, `ConfigError`.
 
+    declared: see `TopicSettings.declared`.
     exist_ok: accept an existing topic, also after an attempt whose outcome is unknown.
     """
     from aegis_cluster.wire.descriptions import settings_to_fields
@@ -47,7 +44,9 @@ async def create_topic(
             name,
             partitions=config.partitions,
             replicas=config.replication_factor,
-            settings=settings_to_fields(config.settings(session.settings)),
+            settings=settings_to_fields(
+                replace(config.settings(session.settings), declared=declared)
+            ),
             deadline=deadline,
             role=role,
         )
@@ -71,8 +70,8 @@ async def create_named_topic(
     """Create a topic that the application has named, and return whether it is new. Raises the
     errors of `create_topic`.
 
-    chosen: the options that the application has given. An existing topic with others causes a
-        warning.
+    chosen: the options that the application has given. An existing topic gets them, or the call
+        raises `ConfigError`; see `declared_topics`.
     """
     cluster = session.cluster
     if arguments.name(name).startswith("__"):
@@ -85,11 +84,17 @@ async def create_named_topic(
     if dry_run.ACTIVE:
         dry_run.ACTIVE[-1].add(name)
         return False
-    is_new = await create_topic(session, name, config, deadline, exist_ok=exist_ok)
-    if not is_new and chosen is not None and chosen != TopicConfig():
-        with suppress(AegisError):  # it may have no right to describe the topic
-            await cluster.find([name], deadline)
-            _warn_of_differences(cluster.metadata.topic(name), chosen)
+    if chosen is None or chosen == TopicConfig():
+        return await create_topic(session, name, config, deadline, exist_ok=exist_ok)
+    from aegis_cluster.client.declared_topics import apply_declared, declaration
+
+    declared = declaration(cluster, chosen)
+    is_new = await create_topic(
+        session, name, config, deadline, exist_ok=exist_ok, declared=declared
+    )
+    if not is_new:
+        await cluster.find([name], deadline)
+        await apply_declared(cluster, cluster.metadata.topic(name), chosen, deadline)
     return is_new
 
 
@@ -104,36 +109,6 @@ async def ensure_topic(session: Session, name: str) -> bool:
     await create_named_topic(session, name, TopicConfig(), deadline)
     await cluster.look_up([name], deadline)  # another process may have been faster
     return True
-
-
-def _warn_of_differences(topic: TopicInfo, chosen: TopicConfig) -> None:
-    """Log the options that were asked for, and that an existing topic does not have."""
-    wanted = chosen.settings()
-    present = topic.settings
-    pairs: dict[str, tuple[object, object]] = {
-        "partitions": (len(topic.partitions), chosen.partitions),
-        "replication_factor": (topic.replication_factor, chosen.replication_factor),
-    }
-    for name, declared in STORED_OPTIONS.items():
-        pairs[name] = getattr(present, declared.setting), getattr(wanted, declared.setting)
-    if chosen.kind != TOPIC_KIND:
-        pairs["kind"] = present.kind, chosen.kind
-    differences = [
-        f"{name} is {_shown(name, has)}, not {_shown(name, asked)}"
-        for name, (has, asked) in pairs.items()
-        if getattr(chosen, name) is not None and has != asked
-    ]
-    if differences:
-        log.warning(
-            "Topic %s exists, and keeps its settings: %s. Change them with alter_topic() or"
-            " `aegis topic alter`, or leave them out.",
-            topic.name,
-            "; ".join(differences),
-        )
-
-
-def _shown(name: str, value: Any) -> str:
-    return OPTIONS[name].text(value) if name in OPTIONS else str(value)
 
 
 if not TYPE_CHECKING:

@@ -122,6 +122,7 @@ def create_topic(
     """
     check_topic_name(name)
     check_settings(name, settings)
+    _check_declared(settings, table.release)
     if settings.is_tiered:
         _check_tiering(name, role_of(name, token, settings), has_remote_storage=has_remote_storage)
     settings = replace(settings, was_tiered=settings.is_tiered)
@@ -192,6 +193,7 @@ def alter_topic(
     if settings.is_importing and not info.settings.is_importing:
         raise InvalidTopic(f"Cannot import into topic {name!r}, which exists already.")
     check_settings(name, settings)
+    _check_declared(settings, table.release)
     if settings.is_tiered and not info.settings.is_tiered:
         _check_tiering(name, info.role, has_remote_storage=has_remote_storage)
     have = len(info.partitions)
@@ -257,6 +259,11 @@ def _check_tiering(name: str, role: Role, *, has_remote_storage: bool) -> None:
         )
     if not has_remote_storage:
         raise no_remote_storage_error(name)
+
+
+def _check_declared(settings: TopicSettings, release: int) -> None:
+    if settings.declared and not versions.supports_feature(versions.DECLARED_TOPICS, release):
+        raise versions.not_finalized("The declared options of topics", release)
 
 
 def _user_topic(table: MetadataTable, name: str) -> TopicInfo:

@@ -133,8 +133,9 @@ class EngineCalls:
 
         Options are those of `TopicConfig`, as keywords or as an object.
 
-        exist_ok: accept an existing topic, without changing it. The log has a warning if it
-            differs from the options that are given here.
+        exist_ok: accept an existing topic. An option whose value is new in the code is applied if
+            it keeps more, such as a longer retention. Any other new difference raises
+            `ConfigError`.
 
         Raises `TopicExists`, `InvalidTopic`, `NotEnoughReplicas`, `ConfigError`, `RequestTimeout`,
         `OutcomeUnknown`.
@@ -649,15 +650,17 @@ class EngineCalls:
             becomes a dead letter, or is parked, with the reason.
 
         Options are those of `PersistentConfig`, as keywords or as an object. Entering raises
-        `TopicNotFound`, and `ConfigError` if the subscription exists with another value of a given
-        option, unless `on_mismatch="update"`. An object gives all options.
+        `TopicNotFound`, and `ConfigError` if another queue runs the topic's tasks, or if an object
+        would reset a stored option to its default.
         """
         from aegis_cluster.client.subscriptions import persistent
+        from aegis_cluster.client.subscriptions.descriptions import without_removed
 
-        if config is not None or options:
-            config = parse_options(persistent.PersistentConfig, config, options)
+        given = without_removed(options)
+        if config is not None or given:
+            config = parse_options(persistent.PersistentConfig, config, given)
         return persistent.PersistentSubscription(
-            self.session, topic, name, config, typed_reader(self.session, type), options
+            self.session, topic, name, config, typed_reader(self.session, type), given
         )
 
     async def list_subscriptions(
@@ -681,39 +684,40 @@ class EngineCalls:
         timeout: Timeout = None,
         **options: Unpack[SubscribeOptions],
     ) -> Subscriber[ModelT]:
-        """Read topics: `engine.subscribe("orders", start="earliest", group="billing")`. An async
-        context manager and an async iterator. Without `start` it reads only new messages.
+        """Read topics: `engine.subscribe("orders", group="billing")`. An async context manager and
+        an async iterator. Without `start`, a new group reads all stored messages, and a subscriber
+        without a group those that are published after this call.
 
         topics: names, and patterns with `*`, `?` or `[…]`, which include new topics from their
             first message on.
         group: share the messages with all members of this group, and continue at its committed
             positions. A message counts as handled when the application asks for the next one, so a
             message is delivered again if the application crashes while it handles it. `ack_mode`
-            changes this, and so does the setting `auto_commit = false`.
+            changes this.
         type: deliver each payload as a checked value of this type, such as a dataclass, a msgspec
             struct or a Pydantic model. One that does not fit raises `CorruptRecord`, unless
             `on_error` says otherwise.
         filter: deliver only the messages that match.
 
-        Other options are those of `SubscribeConfig`, as keywords or as an object. With an object, a
-        message counts as handled only after `ack()`, unless `ack_mode` says otherwise.
+        Other options are those of `SubscribeConfig`, as keywords or as an object.
 
         Starting raises `TopicNotFound` for a name that does not exist.
         """
         from aegis_cluster.client.read.filters import EventFilter
-        from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
+        from aegis_cluster.client.read.subscribe_config import SubscribeConfig
         from aegis_cluster.client.read.subscriber import Subscriber
 
         names = topic_names(topics)
         if group is not None:
             options["group_id"] = group
-        if options.get("group_id") is not None and self.settings.consumer.auto_commit is None:
-            options.setdefault("ack_mode", AckMode.AUTO)
+        is_object = config is not None
         config = parse_options(SubscribeConfig, config, options)
+        if is_object:
+            config.require_ack_mode()
         if filter is not None:
             hint = "give an EventFilter(…), for example EventFilter(where=your_function)"
             arguments.instance(filter, EventFilter, "filter", hint)
-        subscriber: Subscriber[ModelT] = Subscriber(
+        return Subscriber(
             self.session,
             names,
             config,
@@ -723,8 +727,6 @@ class EngineCalls:
             typed=typed_reader(self.session, type, filter),
             send_dead_letter=self._send_dead_letter,
         )
-        subscriber.consumer.is_start_chosen = "start" in options
-        return subscriber
 
     async def _send_dead_letter(self, topic: str, letter: Any) -> None:
         await ensure_topic(self.session, topic)

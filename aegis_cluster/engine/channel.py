@@ -17,7 +17,9 @@ from typing import (
 )
 
 from aegis_cluster.basics.payload_types import PayloadT
+from aegis_cluster.client.fixed_arguments import require_await
 from aegis_cluster.engine.calls import EngineCalls
+from aegis_cluster.host import python_internals
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -48,10 +50,13 @@ def _on_topic(
     """Turn a call of the engine into one of a channel, which has no `topic` argument."""
 
     signature = inspect.signature(call)
+    is_async = inspect.iscoroutinefunction(call)
     engine, _, *others = signature.parameters.values()
 
     @functools.wraps(call)
     def bound(self: Channel, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        if is_async and python_internals.running_loop() is None:
+            require_await(call.__name__, python_internals.calling_frame())
         if self._typed is None:
             return call(self._engine, self.topic, *args, **kwargs)
         asked = signature.bind(self._engine, self.topic, *args, **kwargs)
@@ -59,6 +64,8 @@ def _on_topic(
         return call(*asked.args, **asked.kwargs)
 
     bound.__signature__ = signature.replace(parameters=[engine, *others])  # type: ignore[attr-defined]
+    if is_async:  # frameworks ask before they await a call
+        python_internals.mark_coroutine_function(bound)
     return bound
 
 

@@ -43,6 +43,7 @@ from aegis_cluster.client.session import (
     IS_HANDLING_EXCEPTION,
     Session,
     close_timeout_s,
+    postponing_unsent,
 )
 from aegis_cluster.engine.calls import (
     EngineCalls,
@@ -164,7 +165,7 @@ class StreamingEngine(EngineCalls):
         shared: let other processes of this user and machine open it in the same way. One of them
             serves the others, and another takes over when it ends.
         """
-        from aegis_cluster.client.location import warn_if_no_directory
+        from aegis_cluster.client.location import check_is_directory
         from aegis_cluster.node_options import SERVED_HERE
 
         if shared and (kafka is not None or durability == "memory"):
@@ -180,7 +181,7 @@ class StreamingEngine(EngineCalls):
             )
         if not isinstance(path, str | os.PathLike) or not str(path):
             raise Misuse(f"path is {path!r}; give the directory for the files of the engine.")
-        warn_if_no_directory(path)
+        check_is_directory(path)
         try:
             served_at = None if kafka is None else SERVED_HERE.parse(kafka)
         except (TypeError, ValueError) as error:
@@ -348,7 +349,8 @@ class StreamingEngine(EngineCalls):
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         unseen = list(self.session.failures)  # without those that closing causes
-        await self.close(timeout=close_timeout_s(kind))
+        with postponing_unsent(kind is not None):
+            await self.close(timeout=close_timeout_s(kind))
         raise_unreported(kind, *unseen)
 
     async def close(self, *, timeout: Timeout = None) -> None:
@@ -358,8 +360,7 @@ class StreamingEngine(EngineCalls):
         timeout: seconds after which producers give up messages that are still in flight; default:
             the engine's `request_timeout`.
 
-        A warning in the log has the number of messages that are not stored and whose sender has not
-        got an error.
+        Raises the first failure of a producer's messages that no other call has raised.
 
         After the end of its event loop, the call still releases the directory and the connections.
         Raises `Misuse` on another event loop while the engine's own is open. In a forked process it
@@ -373,6 +374,7 @@ class StreamingEngine(EngineCalls):
                 producer._abandon()  # noqa: SLF001
             await self.session.close()
             await self._close_node()
+            self.session.raise_unsent(list(self.session.unsent))
             return
         await home.leave()
         timeout_s = self.request_timeout if timeout is None else arguments.seconds(timeout)
@@ -384,6 +386,7 @@ class StreamingEngine(EngineCalls):
             ends.push_async_callback(self.session.close)
             ends.push_async_exit(partial(self._close_producers, until, timeout is None))
             await _each(user.close() for user in self.session.users)
+        self.session.raise_unsent(list(self.session.unsent))
 
     async def _close_producers(
         self, until: float, outwaits_quota: bool, kind: type[BaseException] | None, *_: object

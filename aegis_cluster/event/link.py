@@ -22,7 +22,7 @@ from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.client.connection.failures import is_node_reply
 from aegis_cluster.client.connection.leaders import ask_leader
 from aegis_cluster.client.connection.link import reply_to
-from aegis_cluster.client.connection.retries import retry_transient
+from aegis_cluster.client.connection.retries import HELD_S, retry_transient
 from aegis_cluster.client.read.single_fetch import fetch_once
 from aegis_cluster.errors import (
     AegisError,
@@ -136,6 +136,8 @@ class EventStoreClient:
     ) -> Appended:
         """Append a group's events of one partition, all of them or none. Raises
         `WrongExpectedVersion`, `StreamDeleted`, …; `RequestTimeout`, `OutcomeUnknown`."""
+        while self._cluster.held_topics and self._cluster.is_held(self.topic):  # noqa: ASYNC110
+            await asyncio.sleep(HELD_S)
         part = group.parts[partition]
         builder = BatchBuilder()
         builder.append_rows(part.records)

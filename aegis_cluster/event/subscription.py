@@ -22,11 +22,10 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.client.connection.retries import retry_transient
 from aegis_cluster.client.delivery import AsyncLoopIterator, DeliveryTracker
-from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.read.checkpoint import BatchSpan, Checkpoint, Point, point_in
 from aegis_cluster.client.read.continuity import check
 from aegis_cluster.client.read.fetcher import BUFFER_BYTES_MAX, RETRY
-from aegis_cluster.client.read.late_start import topic_written_between
+from aegis_cluster.client.read.latest import EarlyLookup
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.session import IS_HANDLING_EXCEPTION, BackgroundActivity
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
@@ -100,7 +99,6 @@ class EventSubscription(BackgroundActivity):
         self._spans: Mapping[int, Sequence[BatchSpan]] = {}
         """The batches of the events in `_ready`."""
         self._from_now = from_now
-        self._subscribed_ms = now_ms()
         self._live = live
         self._offsets = self._start.offsets if self._start else {}
         self._is_global = is_global and chosen.name is None
@@ -122,6 +120,10 @@ class EventSubscription(BackgroundActivity):
         self._is_at_end = self._is_waiting = False
         self.buffer_bytes_max = BUFFER_BYTES_MAX
         """How much it fetches ahead; it counts if it is set before the first event is read."""
+        self.early = EarlyLookup(store.engine.session)
+        """Finds the end of the log at the call of `subscribe`. It is for this package."""
+        if from_now:
+            self.early.begin(self._find_bounds, store.topic.__eq__)
 
     @property
     def position(self) -> Position:
@@ -330,7 +332,7 @@ class EventSubscription(BackgroundActivity):
         self._spans = {}
 
     async def __aenter__(self) -> Self:
-        """Start now: `from_now` and `live=False` refer to this moment."""
+        """Start now: `live=False` refers to this moment."""
         if self._from_now or not self._live:
             await self._find_bounds()
         return self
@@ -340,6 +342,7 @@ class EventSubscription(BackgroundActivity):
 
     async def close(self) -> None:
         """Stop reading, and end calls that wait for an event."""
+        await self.early.close()
         self._closed = True
         if sys.exception() is not None or IS_HANDLING_EXCEPTION.get():
             self.delivery.fail()
@@ -369,7 +372,7 @@ class EventSubscription(BackgroundActivity):
 
     async def _read(self) -> AsyncGenerator[EventChunk]:
         if self._from_now and self._bounds is None:
-            await self._start_late()
+            await self._find_bounds()
         info = await self._store.info()
         partitions = range(len(info.partitions))
         name = self._filter.name
@@ -404,19 +407,6 @@ class EventSubscription(BackgroundActivity):
                 at = Checkpoint(points)
                 await asyncio.sleep(RETRY.pause_s(0))
 
-    async def _start_late(self) -> None:
-        """Start at the first read, and warn of appends since the call of `subscribe`."""
-        started_ms = now_ms()
-        await self._find_bounds()
-        cluster = self._store.engine.cluster
-        topic = self._store.topic
-        if await topic_written_between(cluster, [topic], self._subscribed_ms, started_ms):
-            logger.warning(
-                "The subscription to %s starts only at its first read, and skips the events since"
-                " the call of subscribe(). Enter its `with` block before they are appended.",
-                topic,
-            )
-
     async def _checked(self, checkpoint: Checkpoint, partitions: Iterable[int] = ()) -> Checkpoint:
         info = await self._store.info()
         engine = self._store.engine
@@ -430,6 +420,7 @@ class EventSubscription(BackgroundActivity):
 
     async def _find_bounds(self) -> None:
         """Note the end of the log at the start of the subscription, if it is needed."""
+        await self.early.wait()
         if self._bounds is not None or (self._live and not (self._from_now or self._is_global)):
             return
         info = await self._store.info()

@@ -337,6 +337,14 @@ def is_left_by_exception(statements: Collection[int], frame: FrameType | None) -
     return not _instruction(frame).startswith(_ORDERLY_ENDS)
 
 
+def drops_result(frame: FrameType | None) -> bool:
+    """Whether a frame makes its present call as a statement, and so drops what it returns."""
+    if frame is None or not _instruction(frame).startswith(("CALL", "PRECALL")):
+        return False
+    names = (opcode.opname[number] for number in frame.f_code.co_code[frame.f_lasti + 2 :: 2])
+    return next((name for name in names if name != "CACHE"), "") == "POP_TOP"
+
+
 def _instruction(frame: FrameType) -> str:
     """The name of the instruction that a frame executes."""
     code = frame.f_code.co_code

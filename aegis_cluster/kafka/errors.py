@@ -137,6 +137,7 @@ _CODES: Final[Codes] = {
     errors.RequestTimeout: ErrorCode.REQUEST_TIMED_OUT,
     errors.Throttled: ErrorCode.REQUEST_TIMED_OUT,
     errors.DiskFull: ErrorCode.KAFKA_STORAGE_ERROR,
+    errors.TopicFull: ErrorCode.POLICY_VIOLATION,
     errors.OutcomeUnknown: ErrorCode.REQUEST_TIMED_OUT,
     errors.Corruption: ErrorCode.KAFKA_STORAGE_ERROR,
     errors.StorageFailed: ErrorCode.KAFKA_STORAGE_ERROR,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.monitoring.explain.findings import Finding, explanation, pluralize, seconds
-from aegis_cluster.monitoring.states import expiry_in_words, waiting_in_words
+from aegis_cluster.monitoring.states import old_work_in_words, waiting_in_words
 
 if TYPE_CHECKING:
     from aegis_cluster.monitoring.explain.findings import Explanation
@@ -54,11 +54,12 @@ def explain_consumer(consumer: ConsumerSummary, others: Sequence[ConsumerSummary
 
 def remarks(consumer: ConsumerSummary, others: Sequence[ConsumerSummary]) -> Iterator[Finding]:
     """Yield findings that a consumer's offsets and members do not show. None of them blocks."""
-    if warning := expiry_in_words(consumer.tasks):
+    if warning := old_work_in_words(consumer.tasks):
         yield Finding(
-            "expiring",
-            f"The {consumer.label} {warning}.",
-            f"`{_queue_command(consumer, 'update')} --keep-unfinished` prevents that.",
+            "old_work",
+            f"The {consumer.label} {warning}, so its topic keeps all messages since then.",
+            f"Start its workers, or resolve failures with `{_queue_command(consumer, 'replay')}`"
+            f" or `dismiss`. If nobody needs the queue, `{_queue_command(consumer, 'delete')}`.",
         )
     if consumer.tasks and consumer.tasks.declined:
         yield Finding(

@@ -18,7 +18,7 @@ from aegis_cluster.monitoring.explain import deaths
 from aegis_cluster.monitoring.explain.findings import join_names, pluralize
 from aegis_cluster.monitoring.model import ConsumerSummary
 from aegis_cluster.monitoring.replication import is_behind, is_led_elsewhere, why_behind
-from aegis_cluster.monitoring.states import expiry_in_words
+from aegis_cluster.monitoring.states import old_work_in_words
 
 
 def needing_attention(view: dict[str, Any], expected: Sequence[str] = ()) -> list[str]:
@@ -165,7 +165,9 @@ def consumer_problems(view: dict[str, Any]) -> Iterator[str]:
 
 
 def _problem(consumer: ConsumerSummary) -> str:
-    what = expiry_in_words(consumer.tasks) or given_up(consumer) or causes.state_in_words(consumer)
+    what = (
+        old_work_in_words(consumer.tasks) or given_up(consumer) or causes.state_in_words(consumer)
+    )
     return f"{consumer.label} {what}"
 
 

@@ -45,8 +45,8 @@ class PartitionBacklog(NamedTuple):
 class Tasks(Struct, frozen=True):
     """The tasks of a queue. `waiting`: neither running nor delayed for a retry. `dead`: null while
     the dead letters are not counted. `oldest_seconds`: the age of the oldest that is not done.
-    `expires_seconds`: the time until retention may delete an unfinished or failed task, and
-    `retention_used`: the share of the retention that has passed for it; null if none can expire.
+    `held_seconds`: the age of the oldest that is unfinished or failed, which its topic keeps.
+    `retention_used`: that age as a share of the retention, or of a week in a topic without one.
     `postponed`: by their handlers. `declined`: they wait for a worker with other code."""
 
     waiting: int
@@ -55,7 +55,7 @@ class Tasks(Struct, frozen=True):
     parked: int
     dead: int | None
     oldest_seconds: float | None
-    expires_seconds: float | None = None
+    held_seconds: float | None = None
     retention_used: float | None = None
     postponed: int = 0
     declined: int = 0

@@ -9,11 +9,12 @@ that are done beyond its position, and a parked task has failed and is kept for 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.monitoring.model import HIDDEN, ObservedConsumer, PartitionBacklog, Tasks
+from aegis_cluster.wire.messages.subscriptions import GATEWAY_PREFIX
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status_snapshot import StatusSnapshot
@@ -25,10 +26,13 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.subscription_admin import SubscriptionState
 
 
-class _Expiry(NamedTuple):
-    """The time that retention leaves to a record, and the share that has passed."""
+WEEK_S: Final = 7 * 86_400
 
-    left_s: float
+
+class _OldWork(NamedTuple):
+    """The age of a record that a queue needs, also as a share of its topic's retention."""
+
+    age_s: float
     used: float
 
 
@@ -206,9 +210,9 @@ class LagMeter:
         ages = [partition_lag.seconds for partition_lag in behind]
         oldest_s = max(filter(None, ages), default=None if None in ages else 0.0)
         parked = sum(partition_progress.parked for partition_progress in state.progress)
-        expiries = await self._expiries(consumer_id.topic, state, behind, oldest_letter_ms)
-        left_s = min((expiry.left_s for expiry in expiries), default=None)
-        used = max((expiry.used for expiry in expiries), default=None)
+        held = await self._old_work(consumer_id.topic, state, behind, oldest_letter_ms)
+        held_s = max((work.age_s for work in held), default=None)
+        used = max((work.used for work in held), default=None)
         return ObservedConsumer(
             consumer_id,
             row,
@@ -223,7 +227,7 @@ class LagMeter:
                 parked,
                 dead,
                 oldest_s,
-                left_s,
+                held_s,
                 used,
                 max(0, postponed - declined),
                 declined,
@@ -233,17 +237,15 @@ class LagMeter:
             is_paused=state.rules.paused,
         )
 
-    async def _expiries(
+    async def _old_work(
         self,
         topic: str,
         state: SubscriptionState,
         behind: list[PartitionBacklog],
         oldest_letter_ms: int | None,
-    ) -> list[_Expiry]:
-        """Return when the oldest work of a queue expires, in each partition and in its dead
-        letters.
-        """
-        if state.rules.keep_unfinished:
+    ) -> list[_OldWork]:
+        """Return the oldest work of a queue, in each partition and in its dead letters."""
+        if state.token.startswith(GATEWAY_PREFIX):  # a share group holds nothing
             return []
         ages = [(topic, row.seconds) for row in behind if row.records]
         for done in state.progress:
@@ -255,14 +257,14 @@ class LagMeter:
                 ages.append((topic, found.seconds))
         if oldest_letter_ms is not None:
             ages.append((state.rules.dead_letter, (self._ages.time_ms() - oldest_letter_ms) / 1000))
-        expiries = []
+        held = []
         for name, age_s in ages:
             info = self._snapshot.infos.get(name)
-            if info and info.settings.deletes and info.settings.retention_ms and age_s is not None:
-                kept_s = info.settings.retention_ms / 1000
-                left_s = round(max(0.0, kept_s - age_s), 3)
-                expiries.append(_Expiry(left_s, round(1 - left_s / kept_s, 3)))
-        return expiries
+            if info and age_s is not None:
+                retention_ms = info.settings.retention_ms if info.settings.deletes else None
+                kept_s = retention_ms / 1000 if retention_ms else WEEK_S
+                held.append(_OldWork(round(age_s, 3), round(age_s / kept_s, 3)))
+        return held
 
 
 def _by_member(

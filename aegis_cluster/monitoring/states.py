@@ -22,7 +22,6 @@ CRASHED_S: Final = 900.0
 """Groups and queues do not report their end, so a crash explains their stop only for this long."""
 _COMMIT_S: Final = 5.0
 """A consumer that crashes may commit what it has done so much later."""
-EXPIRING_SHARE: Final = 0.75
 """A queue needs attention once an unfinished task has used this share of its retention."""
 
 OBSTACLES: Final = {
@@ -59,7 +58,7 @@ def summary_of(observed: ObservedConsumer, stuck_s: float | None = None) -> Cons
         lag or lag_s or verdict.cause == "overtaken"
     )
     has_given_up = bool(tasks and (tasks.parked or tasks.dead))
-    is_at_risk = has_given_up or bool(expiry_in_words(tasks))
+    is_at_risk = has_given_up or bool(old_work_in_words(tasks))
     fault = row and row.fault
     by_topic = groupby(sorted(observed.behind, key=lambda row: row.topic), lambda row: row.topic)
     return ConsumerSummary(
@@ -95,13 +94,12 @@ def waiting_in_words(kind: str, lag: int | None, lag_s: float | None) -> str:
     return pluralize(lag, _WAITING.get(kind, "record"), "wait") + age
 
 
-def expiry_in_words(tasks: Tasks | None) -> str:
-    """Describe a coming expiry, such as "loses work to retention in 5 h"; "" if that is not
-    near."""
-    if tasks is None or (tasks.retention_used or 0) < EXPIRING_SHARE:
+def old_work_in_words(tasks: Tasks | None) -> str:
+    """Describe work that has outlasted the retention, such as "holds work from 9 d ago"; "" if
+    there is none."""
+    if tasks is None or (tasks.retention_used or 0) < 1:
         return ""
-    left_ms = round(1000 * (tasks.expires_seconds or 0))
-    return f"loses work to retention {f'in {seconds(left_ms)}' if left_ms else 'now'}"
+    return f"holds work from {seconds(round(1000 * (tasks.held_seconds or 0)))} ago"
 
 
 def _lag(

@@ -69,6 +69,8 @@ def _producer(portal: Portal, inner: Any) -> Producer:
 def _subscriber(portal: Portal, inner: Any) -> Subscriber:
     from aegis_cluster.sync.subscribers import Subscriber
 
+    if early := inner.consumer.topics.latest.early:
+        portal.run(early.wait())  # other processes may publish next
     return Subscriber(portal, inner)
 
 

@@ -43,6 +43,11 @@ if TYPE_CHECKING:
 class EventSubscription(BlockingReader[event.EventSubscription]):
     """See `aegis_cluster.event.EventSubscription`; iterating blocks until there is an event."""
 
+    def __init__(self, portal: Portal, inner: event.EventSubscription) -> None:
+        super().__init__(portal, inner)
+        if inner.early:
+            portal.run(inner.early.wait())  # other processes may append next
+
     close = blocking_close(event.EventSubscription.close)
     checkpoint = loop_property(event.EventSubscription.checkpoint)
     has_ended = loop_property(event.EventSubscription.has_ended)

@@ -131,6 +131,10 @@ class Producer(ThreadPosting[producer.Producer]):
     buffered_bytes = loop_property(producer.Producer.buffered_bytes)
     _transaction = blocking_wrapped(Transaction, producer.Producer.transaction)
 
+    @staticmethod
+    def _closer(inner: Any) -> Any:
+        return functools.partial(producer.close_dropped, inner)
+
     def _take_state_from(self, replacement: Blocking[producer.Producer]) -> None:
         self._is_entered = False  # it connects by itself, within the timeout of each call
         super()._take_state_from(replacement)

@@ -96,6 +96,8 @@ class TopicSettings:
     local_retention_bytes: Number | None = None
     was_tiered: bool = False
     """Whether remote storage has ever been on, so that it may have records."""
+    declared: Text = ""
+    """The options that a program has last given to `create_topic`. Only clients read it."""
 
     @property
     def is_tiered(self) -> bool:

@@ -6,7 +6,7 @@ were hashed by the same number of partitions. Reading one generation after the o
 of each key.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from aegis_cluster.wire.protocol import Number
@@ -41,6 +41,13 @@ class Growth(NamedTuple):
         for boundary in self.boundaries:
             if any(position_of(number) < end for number, end in enumerate(boundary)):
                 return boundary
+        return None
+
+    def first_added_after(self, offsets: Mapping[int, int]) -> int | None:
+        """Return the lowest partition that was added after a group had these offsets, if any."""
+        for boundary in self.boundaries:
+            if any(offsets.get(number, end + 1) <= end for number, end in enumerate(boundary)):
+                return len(boundary)
         return None
 
     def generation_of(self, partition: int, offset: int) -> int:

@@ -33,17 +33,19 @@ _OPTIONS: Final = struct.Struct("<I")
 _Ms = Annotated[int, msgspec.Meta(ge=0, le=2**47)]
 
 
-class ExecutionOptions(msgspec.Struct, frozen=True, array_like=True):
+class ExecutionOptions(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The options that a task sets for its worker.
 
     name: the end of its ID; "" if that is its position.
     expires_ms: no attempt begins from this time of day on.
+    is_sealed: its ID is its position with a seal; see `client.tasks.ids`.
     """
 
     name: Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)] = ""
     expires_ms: _Ms | None = None
     time_limit_ms: _Ms | None = None
     retry_delay_ms: _Ms | None = None
+    is_sealed: bool = False
 
 
 _NO_TERMS: Final = ExecutionOptions()

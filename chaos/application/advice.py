@@ -10,7 +10,6 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from chaos.application.features.capture import TABLES
-from chaos.application.features.messaging import Queue
 from chaos.application.features.processors import Processor, Totals
 
 if TYPE_CHECKING:
@@ -38,13 +37,6 @@ def reset_group(feature: Feature) -> None:
         raise Useless("it has no group")
     feature.skip_deleted()
     feature.aegis("group reset {group} --to earliest")
-
-
-def set_lost(feature: Feature, value: str) -> None:
-    if not isinstance(feature, Queue):
-        raise Useless("it is no queue")
-    feature.skip_deleted()
-    feature.lost = value
 
 
 def start_anew(feature: Feature) -> None:
@@ -93,7 +85,6 @@ def restart(feature: Feature) -> None:
 ADVICE: Final[dict[str, Callable[..., None]]] = {
     r"gives it with `aegis (acl add --[^`]+)`": paste,
     r"is moved there with `aegis group reset`": reset_group,
-    r"lost='(\w+)' skips them": set_lost,
     r"another application_id.* Add a key_by\(\)": start_anew_with_key_by,
     r"another name, and add drop=\['(.+?)'\]": rename_step,
     r"`aegis (stream reset \S+ --keep-state)` continues without": skip_deleted,

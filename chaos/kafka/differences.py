@@ -140,7 +140,7 @@ _RECORDS: Final = (
 _TOPICS: Final = (
     Difference(
         "an auto-created topic",
-        "Gets 4 partitions and up to 3 replicas. `aegis kafka up --no-create-topics` and"
+        "Gets 1 partition and up to 3 replicas. `aegis kafka up --no-create-topics` and"
         " `--partitions 12` change that, as do the [settings](configuration.md).",
         "Gets 1 partition and 1 replica.",
     ),

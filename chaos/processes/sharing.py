@@ -26,7 +26,9 @@ LIFE_S: Final = (3.0, 9.0)
 async def share(client: Client) -> None:
     """Run one member after another, until the group has handled everything after the last fault."""
     engine = await client.engine()
-    config = SubscribeConfig(group_id=GROUP, start=Offset.EARLIEST, session_timeout=SESSION)
+    config = SubscribeConfig(
+        group_id=GROUP, ack_mode="manual", start=Offset.EARLIEST, session_timeout=SESSION
+    )
     loop = asyncio.get_running_loop()
     deadline: float | None = None
     while deadline is None or loop.time() < deadline:

@@ -187,12 +187,12 @@ groups:
         annotations:
           summary: The queue {{ $labels.consumer }} has parked tasks or dead letters.
           description: Run `aegis explain queue {{ $labels.consumer }}`.
-      - alert: AegisTasksExpiring
-        expr: max by (job, kind, consumer) (aegis_queue_retention_used_ratio) >= 0.75
+      - alert: AegisQueueHoldsOldWork
+        expr: max by (job, kind, consumer) (aegis_queue_retention_used_ratio) >= 1
         for: 1m
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations:
-          summary: Retention will delete unfinished or failed tasks of the queue {{ $labels.consumer }}.
+          summary: The queue {{ $labels.consumer }} holds unfinished or failed tasks beyond its retention.
           description: Run `aegis explain queue {{ $labels.consumer }}`.
       - alert: AegisConsumerLagUnknown
         expr: min by (job, kind, consumer) (aegis_consumer_lag_unknown) > 0

@@ -118,7 +118,6 @@ def test_two_functions_cannot_share_a_name():
         return send
 
     tasks = TaskQueue("jobs")
-    tasks.task(without_wraps(lambda: 1))
     with pytest.raises(Misuse, match=r"functools\.wraps"):
         tasks.task(without_wraps(lambda: 2))
     tasks.task(sender("mail"))

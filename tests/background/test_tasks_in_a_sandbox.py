@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from aegis_cluster import Schedule, TaskCancelled, TaskExpired, Worker, sync
+from aegis_cluster import ResultExpired, Schedule, TaskCancelled, Worker, sync
 from aegis_cluster.cli.app import run
 from aegis_cluster.client.subscriptions.handlers import Interrupted
 from aegis_cluster.client.tasks.values import Values
@@ -41,7 +41,7 @@ def test_time_passes_for_delays_expiries_and_results(aegis, engine):
     assert states(tasks) == ["succeeded", "succeeded", "expired"]
     aegis.advance("1h")
     assert (engine.task(tasks[1].id).result(), tasks[1].status().progress) == (4, "half")
-    with pytest.raises(TaskExpired):
+    with pytest.raises(ResultExpired):
         tasks[0].result()
 
 
@@ -55,7 +55,7 @@ def test_a_name_is_known_for_as_long_as_its_result(aegis, engine):
     assert [engine.task(task.id).result() for task in tasks] == [2, 4]
     assert not engine.enqueue("jobs", 3, id="first").is_new
     aegis.advance("2d", jump=True)
-    assert states(tasks) == ["expired", "expired"]
+    assert states(tasks) == ["succeeded", "succeeded"]
 
 
 def test_a_task_record_is_not_kept_for_as_long_as_those_that_were_flushed_with_it(aegis, engine):
@@ -171,7 +171,5 @@ def test_the_commands_enqueue_show_list_and_cancel_tasks(aegis, engine, capsys):
     assert json.loads(says("queue pause jobs workers --json"))["paused"]
     assert "It is paused" in says("queue describe jobs workers")
     assert says("queue resume jobs workers") == "resumed workers\n"
-    kept = json.loads(says("queue update jobs workers --keep-unfinished --json"))
-    assert (kept["keep_unfinished"], kept["paused"]) == (True, False)
     freed = json.loads(says("queue update jobs workers --rate-limit unlimited --json"))
     assert (freed["rate_limit"], freed["limit_per_key"], freed["has_tasks"]) == (None, 2, True)

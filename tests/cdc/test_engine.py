@@ -114,20 +114,6 @@ def test_subscribers_choose_tables_operations_columns_and_rows(
     run(tmp_path, work)
 
 
-def test_a_named_subscription_follows_a_written_auto_commit(
-    tmp_path: Path, shop: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("AEGIS_STREAMING__CONSUMER__AUTO_COMMIT", "false")
-
-    async def work(engine: StreamingEngine) -> None:
-        async with CDCEngine(engine, SQLiteSource(shop)) as cdc:
-            for _ in range(2):  # nothing is acknowledged
-                async with cdc.subscribe("users", CDCConfig(name="billing")) as subscriber:
-                    assert [change.key for change in await take(subscriber, 1)] == [{"id": 1}]
-
-    run(tmp_path, work)
-
-
 def test_a_named_subscription_and_the_connector_continue_where_they_stopped(
     tmp_path: Path, shop: Path, connection: sqlite3.Connection
 ) -> None:

@@ -107,7 +107,6 @@ class Consumer:
             calls,
             OpenReply(TOKEN, ClientRules(*world.model.rules)),
             max_in_flight=at_most,
-            skip_lost=False,
             make=lambda _, lock, __: Given(self.session, lock),
             write_dead_letters=_writes_nothing,
         )

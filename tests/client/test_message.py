@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import inspect
 import pickle
-import warnings
 from dataclasses import replace
 
 import pytest
@@ -13,16 +12,10 @@ import pytest
 from aegis_cluster import Message
 
 
-def test_a_lone_first_argument_warns_once_per_line() -> None:
-    with warnings.catch_warnings(record=True) as found:
-        warnings.simplefilter("default")
-        messages = [Message("hello") for _ in range(3)]
-    assert messages == [Message(key="hello")] * 3
-    (warning,) = found
-    assert warning.filename == __file__
-    assert "no payload" in str(warning.message)
-    assert "write Message(payload='hello')" in str(warning.message)
-    with pytest.warns(UserWarning, match="no payload"):
+def test_a_lone_first_argument_is_refused() -> None:
+    with pytest.raises(TypeError, match="write Message\\(payload="):
+        Message("hello")
+    with pytest.raises(TypeError, match="no payload"):
         Message(b"hello", headers={"source": "web"})
 
 

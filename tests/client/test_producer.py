@@ -315,7 +315,8 @@ def test_a_reply_after_the_end_starts_no_task() -> None:
             node.answers[Api.PRODUCE] = refuse_late
             producer = engine.producer()
             await producer.send("t", 1)
-            await producer.close(timeout=0.5)
+            with pytest.raises(OutcomeUnknown):
+                await producer.close(timeout=0.5)
             asked = node.count(Api.METADATA)
             await asyncio.sleep(2)
             assert (node.count(Api.PRODUCE), node.count(Api.METADATA)) == (1, asked)

@@ -83,7 +83,8 @@ def test_a_queued_message_gets_an_error_when_its_producer_gives_up(is_topic_forg
                 engine.cluster.metadata.topics.clear()
             receipt = asyncio.ensure_future(pending)
             await asyncio.sleep(0)
-            await producer.close(timeout=0)
+            with pytest.raises((RequestTimeout, OutcomeUnknown)):
+                await producer.close(timeout=0)
             with pytest.raises((RequestTimeout, OutcomeUnknown)):
                 await asyncio.wait_for(receipt, 5)
             assert pending.done

@@ -28,13 +28,10 @@ STORED = {
     "rate_limit": [None, "50/s", "9000/m"],
     "rate_limit_per_key": [None, "50/s"],
     "result_ttl": [None, 3_600, 86_400],
-    "keep_unfinished": [False, True],
 }
 OF_THE_PROCESS = {
-    "on_mismatch": ["raise", "update"],
     "start": [Offset.EARLIEST, Offset.LATEST],
     "max_in_flight": [1, 1_000],
-    "lost": ["raise", "skip"],
 }
 OPTIONS = STORED | OF_THE_PROCESS
 
@@ -60,7 +57,7 @@ class Model:
     """stored: the queue's options. declared: their values in the code at the last start."""
 
     def __init__(self, code):
-        self.stored = {"keep_unfinished": code.kind == "tasks"} | self._named(code)
+        self.stored = self._named(code)
         self.declared = self._named(code)
 
     @staticmethod
@@ -77,9 +74,6 @@ class Model:
             name: value for name, value in named.items() if self.declared.get(name, ...) != value
         }
         is_changed = PersistentConfig(**self.stored | edits).rules != self.rules
-        usual = "update" if code.kind == "tasks" else "raise"
-        if is_changed and code.options.get("on_mismatch", usual) == "raise":
-            return "rejected"
         self.stored |= edits
         self.declared |= named
         return "migrated" if is_changed else "kept"
@@ -231,7 +225,7 @@ def test_every_option_is_drawn_or_has_no_effect():
         "time_limit": of_run,
         "retry_delay": of_run,
         "max_retry_delay": of_run,
-        "skip_cancelled": "It only filters what one consumer fetches.",
+        "observer": "It makes another kind of queue, which `test_task_owners` covers.",
         "topic": "A queue belongs to its topic, so another topic has another queue.",
     }
     check_options(
@@ -242,7 +236,7 @@ def test_every_option_is_drawn_or_has_no_effect():
         ],
         without_effect={
             **{f"{owner}.{name}": why for owner in owners for name, why in without_effect.items()},
-            "PersistentConfig.skip_cancelled": without_effect["skip_cancelled"],
+            "PersistentConfig.observer": without_effect["observer"],
             "Worker.name": "Another name is another queue, which may succeed this one.",
             "Worker.handler": "A queue stores nothing that a handler has computed.",
             "Worker.type": "Messages are stored as they were sent; the plan only warns of misfits.",

@@ -95,7 +95,7 @@ async def _drained(engine: StreamingEngine, timeout: float) -> Any:
 
 
 async def _committed(engine: StreamingEngine, timeout: float) -> Any:
-    config = SubscribeConfig(group_id="g")
+    config = SubscribeConfig(group_id="g", ack_mode="manual")
     subscriber = await engine.subscribe("t", config, timeout=timeout).__aenter__()
     try:
         await subscriber.commit(timeout=timeout)

@@ -16,7 +16,9 @@ if TYPE_CHECKING:
 
 
 def member(group: str, **more: Any) -> SubscribeConfig:
-    return SubscribeConfig(group_id=group, **{"start": Offset.EARLIEST, **more})
+    return SubscribeConfig(
+        group_id=group, **{"start": Offset.EARLIEST, "ack_mode": "manual", **more}
+    )
 
 
 async def until(condition: Callable[[], bool]) -> None:

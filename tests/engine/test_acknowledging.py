@@ -11,7 +11,7 @@ import pytest
 
 from aegis_cluster import (
     AckMode,
-    DeliveryMode,
+    Misuse,
     Offset,
     StreamingEngine,
     SubscribeConfig,
@@ -310,71 +310,16 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.message for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-def test_a_program_that_acknowledges_nothing_gets_one_warning(
-    engine_run: Run, topic: str, group: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    async def work(engine: StreamingEngine) -> None:
-        await fill(engine, topic, 3)
-        async with engine.subscribe(topic, member(group)) as subscriber:
-            assert await polled(subscriber) == [0, 1, 2]
-            assert warnings(caplog) == []
-            await subscriber.commit()
-            assert await engine.group(group).positions() == {TopicPartition(topic, 0): 0}
-            await subscriber.commit()
-        (said,) = warnings(caplog)
-        assert "3 messages" in said
-        assert "ack()" in said
-        caplog.clear()
-        async with engine.subscribe(topic, member(group)) as two:
-            await anext(two)
-        (said,) = warnings(caplog)
-        assert "1 message was" in said
-
-    engine_run(work)
-
-
-@pytest.mark.parametrize(
-    "more",
-    [
-        {"ack_mode": AckMode.AUTO},
-        {"ack_mode": AckMode.NONE},
-        {"delivery_mode": DeliveryMode.AT_MOST_ONCE},
-        {"delivery_mode": DeliveryMode.EXACTLY_ONCE},
-        {},
-    ],
-    ids=["auto", "none", "at most once", "exactly once", "acknowledges one"],
-)
-def test_other_programs_get_no_warning_about_acknowledgements(
-    engine_run: Run,
-    topic: str,
-    group: str,
-    more: dict[str, Any],
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    async def work(engine: StreamingEngine) -> None:
-        await fill(engine, topic, 3)
-        with suppress(ZeroDivisionError):
-            async with engine.subscribe(topic, member(group, **more)) as subscriber:
-                messages = await subscriber.poll(timeout=WAIT_MAX_S)
-                if not more:
-                    await messages[2].ack()
-                raise ZeroDivisionError
-        assert warnings(caplog) == []
-
-    engine_run(work)
-
-
-def test_a_commit_without_stored_positions_gives_a_warning(
-    engine_run: Run, topic: str, group: str, caplog: pytest.LogCaptureFixture
+def test_a_commit_without_stored_positions_is_refused(
+    engine_run: Run, topic: str, group: str
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 3)
         async with engine.subscribe(topic, member(group, ack_mode=AckMode.NONE)) as subscriber:
             assert await polled(subscriber) == [0, 1, 2]
-            await subscriber.commit()
+            with pytest.raises(Misuse, match="stores no positions"):
+                await subscriber.commit()
         assert await engine.group(group).positions() == {}
-        (said,) = warnings(caplog)
-        assert "AckMode.NONE" in said
 
     engine_run(work)
 
@@ -388,7 +333,7 @@ def test_a_failed_last_commit_logs_which_messages_are_delivered_again(
 ) -> None:
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic, 5)
-        config = SubscribeConfig(group_id=group, start=Offset.EARLIEST)
+        config = SubscribeConfig(group_id=group, ack_mode="manual", start=Offset.EARLIEST)
         async with engine.subscribe(topic, config) as subscriber:
             messages = await subscriber.poll(timeout=WAIT_MAX_S)
             await messages[0].ack()

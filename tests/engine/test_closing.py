@@ -6,6 +6,7 @@ import asyncio
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -146,7 +147,7 @@ def test_asyncio_run_closes_an_engine_that_was_left_open(place: Place, topic: st
     ],
 )
 @pytest.mark.parametrize("closed", ["producer", "engine"])
-def test_closing_ends_in_time_and_logs_how_many_messages_may_be_lost(
+def test_closing_ends_in_time_and_says_how_many_messages_may_be_lost(
     answer: Any,
     reason: type[AegisError] | tuple[type[AegisError], ...],
     said: str,
@@ -163,7 +164,8 @@ def test_closing_ends_in_time_and_logs_how_many_messages_may_be_lost(
                 waiting = asyncio.create_task(pending[0].receipt())
                 await asyncio.sleep(0)
                 start = time.monotonic()
-                await (producer if closed == "producer" else engine).close(timeout=0.1)
+                with pytest.raises(reason, match=said):
+                    await (producer if closed == "producer" else engine).close(timeout=0.1)
                 assert time.monotonic() - start < 0.3
             for future in (waiting, pending[1]):
                 with pytest.raises(reason, match=said):
@@ -224,7 +226,8 @@ def test_a_cancelled_close_ends_soon(
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(close(engine), 0.1)
             assert time.monotonic() - start < 0.3
-            await engine.close()
+            with suppress(OutcomeUnknown):  # unless the cancellation has ended the producer's block
+                await engine.close()
 
     run(test())
     assert caplog.messages[0].startswith(f"{COUNT} messages")
@@ -243,7 +246,8 @@ def test_closing_counts_lost_messages_that_were_sent_without_acks(
             node.answers[Api.PRODUCE] = mute
             producer = engine.producer(ProducerConfig(acks="none"))
             await (await producer.send("t", Message(payload=0)))
-            await producer.close(timeout=0)
+            with pytest.raises(OutcomeUnknown):
+                await producer.close(timeout=0)
 
     run(test())
     assert caplog.messages[0].startswith("1 messages")
@@ -313,7 +317,8 @@ def test_messages_that_a_closed_event_loop_has_not_sent_are_counted(
             loop = asyncio.new_event_loop()
             await asyncio.to_thread(loop.run_until_complete, work(engine, node))
             loop.close()
-            await engine.close()
+            with pytest.raises(OutcomeUnknown, match="event loop has ended"):
+                await engine.close()
 
     run_on_sockets(test())
     (notices,) = caplog.messages

@@ -51,7 +51,7 @@ def test_compaction_keeps_the_latest_message_of_each_key_and_readers_skip_gaps(
             async with engine.subscribe("state", start) as subscriber:
                 (first,) = await subscriber.poll(1, timeout=WAIT_MAX_S)
                 assert first.offset == min(kept), "offset 1 is gone, and the next one follows"
-            group = SubscribeConfig(group_id="g", start=Offset.EARLIEST)
+            group = SubscribeConfig(group_id="g", ack_mode="manual", start=Offset.EARLIEST)
             async with engine.subscribe("state", group) as subscriber:
                 seen: list[int] = []
                 while len(seen) < len(found):

@@ -302,7 +302,7 @@ def test_closing_the_engine_ends_a_subscriber_that_is_starting(
             await closed.wait()
             return await list_offsets(*given, **named)
 
-        monkeypatch.setattr("aegis_cluster.client.read.topic_watch.list_offsets", slowly)
+        monkeypatch.setattr("aegis_cluster.client.read.latest.list_offsets", slowly)
         async with opened(tmp_path) as engine:
             await engine.create_topic("t")
             stepping = asyncio.create_task(anext(engine.subscribe("t")))

@@ -24,7 +24,7 @@ async def fill(engine: StreamingEngine, topic: str) -> None:
 def test_an_engine_is_closed_although_a_callback_raises(
     place: Place, topic: str, group: str
 ) -> None:
-    config = SubscribeConfig(group_id=group, start=Offset.EARLIEST)
+    config = SubscribeConfig(group_id=group, ack_mode="manual", start=Offset.EARLIEST)
 
     def broken(places: Any) -> None:
         raise ValueError("mine")
@@ -65,7 +65,9 @@ def test_a_member_that_is_cancelled_while_it_joins_leaves_the_group(
     engine_run: Run, topic: str, group: str
 ) -> None:
     """Otherwise it would keep its partitions and its name as long as the engine is open."""
-    config = SubscribeConfig(group_id=group, member_id="me", start=Offset.EARLIEST)
+    config = SubscribeConfig(
+        group_id=group, ack_mode="manual", member_id="me", start=Offset.EARLIEST
+    )
 
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic)
@@ -82,7 +84,7 @@ def test_a_member_that_is_cancelled_while_it_joins_leaves_the_group(
 def test_closing_ends_a_subscriber_that_joins_a_group(
     engine_run: Run, topic: str, group: str
 ) -> None:
-    config = SubscribeConfig(group_id=group, start=Offset.EARLIEST)
+    config = SubscribeConfig(group_id=group, ack_mode="manual", start=Offset.EARLIEST)
 
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic)
@@ -99,7 +101,7 @@ def test_closing_ends_a_subscriber_that_joins_a_group(
 def test_a_callback_may_close_its_subscriber(
     engine_run: Run, topic: str, group: str, when: str
 ) -> None:
-    config = SubscribeConfig(group_id=group, start=Offset.EARLIEST)
+    config = SubscribeConfig(group_id=group, ack_mode="manual", start=Offset.EARLIEST)
 
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic, TopicConfig(partitions=2))
@@ -127,7 +129,7 @@ def test_a_callback_may_close_its_subscriber(
 def test_a_callback_may_call_its_subscriber_while_it_joins(
     engine_run: Run, topic: str, group: str
 ) -> None:
-    config = SubscribeConfig(group_id=group, start=Offset.EARLIEST)
+    config = SubscribeConfig(group_id=group, ack_mode="manual", start=Offset.EARLIEST)
 
     async def work(engine: StreamingEngine) -> None:
         await fill(engine, topic)
@@ -148,7 +150,9 @@ def test_a_named_member_can_join_again_after_a_restart(
     place: Place, topic: str, group: str
 ) -> None:
     """An embedded coordinator restarts too, and cannot know whether the old member is alive."""
-    config = SubscribeConfig(group_id=group, member_id="me", start=Offset.EARLIEST)
+    config = SubscribeConfig(
+        group_id=group, ack_mode="manual", member_id="me", start=Offset.EARLIEST
+    )
 
     async def work() -> None:
         async with place.new_engine() as engine:

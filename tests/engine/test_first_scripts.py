@@ -1,6 +1,7 @@
 """Calls that would lose a beginner's data in silence log a warning."""
 
 import asyncio
+from datetime import UTC, datetime
 
 import pytest
 
@@ -16,32 +17,29 @@ def run():
         yield SimulatedCluster(world).run_with_engine
 
 
+@pytest.mark.parametrize("is_blocked", [False, True])
 @pytest.mark.parametrize(
-    ("topic", "options", "warns"),
-    [
-        ("news", {}, True),
-        ("*", {}, True),
-        ("quiet", {}, False),
-        ("news", {"start": "latest"}, False),
-    ],
+    ("topic", "options"),
+    [("news", {}), ("n*", {}), ("news", {"start": "latest", "group": "readers"})],
 )
-def test_messages_between_subscribe_and_the_first_read(run, caplog, topic, options, warns):
+def test_latest_is_the_moment_of_the_call(run, monkeypatch, topic, options, is_blocked):
+    if is_blocked:  # as if the event loop had not run for a while
+        monkeypatch.setattr("aegis_cluster.client.read.latest.LATE_MS", -1)
+
     async def work(engine):
-        for name in ("news", "quiet"):
-            await engine.create_topic(name)
-            await engine.publish(name, "old")
-        await asyncio.sleep(1)
+        await engine.create_topic("news")
+        await engine.publish("news", "old", timestamp=datetime(2100, 1, 1, tzinfo=UTC))
+        await asyncio.sleep(0.01)
         subscriber = engine.subscribe(topic, **options)
-        await engine.publish("news", "missed")
+        await engine.publish("news", "new", timestamp=datetime(2001, 1, 1, tzinfo=UTC))
         await asyncio.sleep(1)
-        assert await subscriber.poll(timeout=1) == []
+        assert [message.payload for message in await subscriber.poll(timeout=5)] == ["new"]
 
     run(work)
-    assert ("starts only at its first read" in caplog.text) == warns
 
 
 @pytest.mark.parametrize("is_entered", [False, True])
-def test_events_between_subscribe_and_the_first_read(run, caplog, is_entered):
+def test_events_between_subscribe_and_the_first_read(run, is_entered):
     async def work(engine):
         store = EventStore(engine, partitions=1)
         await store.append("cart", Event("Opened"))
@@ -51,10 +49,9 @@ def test_events_between_subscribe_and_the_first_read(run, caplog, is_entered):
             await subscription.__aenter__()
         await store.append("cart", Event("Paid"))
         await asyncio.sleep(1)
-        assert len(await subscription.poll(timeout=1)) == is_entered
+        assert len(await subscription.poll(timeout=1)) == 1
 
     run(work)
-    assert ("starts only at its first read" in caplog.text) != is_entered
 
 
 @pytest.mark.parametrize(
@@ -102,8 +99,8 @@ def test_events_that_are_appended_again_after_a_deletion(run, caplog):
 
 
 @pytest.mark.parametrize("polls", [False, True])
-@pytest.mark.parametrize("nacks", [False, True])
-def test_reading_on_after_an_exception_warns_of_the_skipped_message(run, caplog, polls, nacks):
+@pytest.mark.parametrize("call", [None, "nack", "ack"])
+def test_reading_on_after_an_exception_acknowledges_nothing(run, polls, call):
     seen = []
 
     def handle(message):
@@ -125,10 +122,9 @@ def test_reading_on_after_an_exception_warns_of_the_skipped_message(run, caplog,
         async with engine.subscribe("news", group="readers", start="earliest") as subscriber:
             with pytest.raises(ConnectionError):
                 await read(subscriber)
-            if nacks:
-                await seen[-1].nack()
+            if call:
+                await getattr(seen[-1], call)()
             message = (await subscriber.poll())[0] if polls else await anext(subscriber)
-            assert message.payload == (2 if nacks else 3)
+            assert message.payload == {None: 0 if polls else 2, "nack": 2, "ack": 3}[call]
 
     run(work)
-    assert ("An exception has ended the loop at news/0@2" in caplog.text) == (not nacks)

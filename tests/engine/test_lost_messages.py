@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from datetime import UTC, datetime
 
 import pytest
 
-from aegis_cluster import PersistentConfig, TopicPartition
+from aegis_cluster import TopicPartition
 from aegis_cluster.broker.subscriptions import consumers, coordinator, dispatcher, live
 from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
 from aegis_cluster.client.connection.leaders import ask_leader
-from aegis_cluster.client.subscriptions import record_reader
 from aegis_cluster.errors import (
-    ConfigError,
-    OffsetOutOfRange,
     SubscriptionNotFound,
     Throttled,
     TopicNotFound,
 )
-from aegis_cluster.event import Event, EventStore
 from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC
 from aegis_cluster.testing import simulated
 from aegis_cluster.wire.messages.records import DeleteRecords
@@ -51,20 +46,13 @@ async def fill(engine, *payloads, **options):
     await engine.publish_many("jobs", payloads)
 
 
-async def delete_records(engine, before=None):
+async def delete_records(engine, before=None, topic="jobs"):
     cluster, deadline = engine.cluster, engine.deadline(None)
 
     def ask(leader, log, until):
         return cluster.ask(leader.endpoint, DeleteRecords(log, before), until)
 
-    await ask_leader(cluster, lambda: cluster.topic("jobs", deadline), 0, ask, deadline, try_s=2)
-
-
-async def shorten_retention(engine, topic="jobs"):
-    await engine.alter_topic(topic, retention="1s")
-    while (found := (await engine.offsets(topic))[0]).log_start < found.high_watermark:  # noqa: ASYNC110
-        await asyncio.sleep(0.5)
-    await engine.alter_topic(topic, retention="7d")
+    await ask_leader(cluster, lambda: cluster.topic(topic, deadline), 0, ask, deadline, try_s=2)
 
 
 async def restart(world):
@@ -103,17 +91,17 @@ async def replayed(jobs):
 @pytest.mark.parametrize(
     ("leave", "remove", "fails_over"),
     [
-        (unread, shorten_retention, False),
+        (unread, delete_records, False),
         (known_to_the_coordinator, delete_records, False),
         (given_back, delete_records, False),
         (given_back, delete_records, True),
-        (put_off, shorten_retention, False),
+        (put_off, delete_records, False),
         (put_off, delete_records, True),
         (replayed, delete_records, False),
         (replayed, delete_records, True),
     ],
 )
-def test_a_lost_message_is_counted_and_raised_until_it_is_skipped(
+def test_a_lost_message_is_counted_logged_and_skipped(
     world, run, caplog, leave, remove, fails_over
 ):
     async def work(engine):
@@ -126,17 +114,8 @@ def test_a_lost_message_is_counted_and_raised_until_it_is_skipped(
         if fails_over:
             await restart(world)
         assert await counts(engine) == (1, 0, 1)
-        for _ in range(2):
-            async with queue(engine) as jobs:
-                for _ in range(2):
-                    with pytest.raises(
-                        OffsetOutOfRange, match=r"offsets 0 to 0|1 of the"
-                    ) as reported:
-                        await jobs.poll(timeout=6)
-        assert reported.value.details["log_start"] == 1
-        assert await counts(engine) == (1, 0, 1)
         await engine.publish("jobs", "next")
-        async with queue(engine, lost="skip") as jobs:
+        async with queue(engine) as jobs:
             job = await anext(jobs)
             await job.ack()
             assert (job.payload, await jobs.poll(timeout=5)) == ("next", [])
@@ -146,7 +125,7 @@ def test_a_lost_message_is_counted_and_raised_until_it_is_skipped(
             assert await jobs.poll(timeout=2) == []
 
     run(work)
-    assert caplog.text.count("They are skipped") == 1
+    assert caplog.text.count("were removed before") == 1
 
 
 def test_a_running_consumer_hears_of_a_loss_long_before_the_job_is_due(run):
@@ -156,10 +135,9 @@ def test_a_running_consumer_hears_of_a_loss_long_before_the_job_is_due(run):
             later, in_hand = await anext(jobs), await anext(jobs)
             await later.nack(delay=DAY_S)
             await delete_records(engine)
-            with pytest.raises(OffsetOutOfRange, match="1 of the delivered messages"):
-                await jobs.poll(timeout=5)
+            assert await jobs.poll(timeout=5) == []
             await in_hand.ack()
-            assert await counts(engine) == (1, 0, 1)
+            assert await counts(engine) == (1, 1, 0)
             await engine.publish("jobs", "next")
             assert (await anext(jobs)).payload == "next"
 
@@ -179,7 +157,7 @@ def test_lost_jobs_that_are_put_off_are_skipped_at_once(world, run, monkeypatch,
         await delete_records(engine, 2)
         if fails_over:
             await restart(world)
-        async with queue(engine, ordered=True, lost="skip") as jobs:
+        async with queue(engine, ordered=True) as jobs:
             assert [job.payload for job in await jobs.poll(timeout=5)] == ["now"]
         assert await counts(engine) == (2, 2, 1)
 
@@ -196,7 +174,7 @@ def test_settled_messages_among_lost_ones_do_not_count(world, run):
         await delete_records(engine, 7)
         await restart(world)
         assert await counts(engine) == (5, 0, 6)
-        async with queue(engine, lost="skip") as jobs:
+        async with queue(engine) as jobs:
             await (await anext(jobs)).ack()
             assert await jobs.poll(timeout=2) == []
         assert await counts(engine) == (5, 5, 0)
@@ -217,7 +195,7 @@ def test_a_lost_parked_message_is_a_warning_and_stays_out_of_a_replay(run, caplo
         assert await counts(engine) == (1, 0, 0)
         async with queue(engine) as jobs:
             assert await jobs.poll(timeout=3) == []
-            assert "removed 1 of the parked messages" in caplog.text
+            assert "1 of the parked messages" in caplog.text
             assert await jobs.replay_parked(await jobs.parked() if names_them else None) == 1
             assert [job.payload for job in await jobs.poll()] == ["kept"]
             assert await jobs.dismiss_parked() == 1
@@ -249,7 +227,7 @@ def test_a_task_that_loses_its_message_before_a_retry_is_expired_for_that_reason
         assert (await task.status()).state == "retrying"
         await delete_records(engine)
         statuses = [await task.status()]
-        async with queue(engine, lost="skip") as jobs:
+        async with queue(engine) as jobs:
             assert await jobs.poll(timeout=3) == []
         statuses.append(await task.status())
         for status in statuses:
@@ -270,110 +248,11 @@ def test_a_lost_message_without_tries_left_gets_a_letter_and_is_counted(run, mon
         async with queue(engine, **rules) as jobs:
             await anext(jobs)
         await delete_records(engine)
-        async with queue(engine, lost="skip", **rules) as jobs:
+        async with queue(engine, **rules) as jobs:
             assert await jobs.poll(timeout=3) == []
         (letter,) = await engine.history("dead", 5)
         assert "aegis-dead-letter-lost" in letter.headers
         assert await counts(engine) == (1, 1, 0)
-
-    run(work)
-
-
-async def replace_by_compaction(world, engine):
-    """Postpone the message "old" with the key "a", until compaction has removed that message."""
-    async with queue(engine) as jobs:
-        await (await anext(jobs)).nack(delay=20 * DAY_S)
-    await engine.publish("jobs", "new", key="a")
-    for _ in range(3):
-        world.scheduler.skip(7 * DAY_S * 1_000_000)
-        await engine.publish("jobs", "new", key="a", timeout=10)
-        await asyncio.sleep(3)
-    assert "old" not in [message.payload for message in await engine.history("jobs", 9)]
-
-
-async def drain(engine):
-    async with queue(engine) as jobs:
-        while messages := await jobs.poll(timeout=2):
-            await jobs.ack(messages)
-
-
-def run_for_a_month(world, work):
-    async def with_engine():
-        async with SimulatedCluster(world).new_engine() as engine:
-            await work(engine)
-
-    world.run(with_engine(), timeout=30 * DAY_S)
-
-
-def test_a_message_that_compaction_has_replaced_is_not_lost(world, caplog):
-    async def work(engine):
-        await engine.create_topic("jobs", cleanup="compact")
-        await engine.publish("jobs", "old", key="a")
-        await replace_by_compaction(world, engine)
-        await drain(engine)
-        assert await counts(engine) == (0, 0, 0)
-
-    run_for_a_month(world, work)
-    assert "Retention" not in caplog.text
-
-
-def test_a_task_that_compaction_has_replaced_is_expired_for_that_reason(world):
-    async def work(engine):
-        await engine.create_topic("jobs", cleanup="compact")
-        task = await engine.enqueue("jobs", "old", key="a")
-        await replace_by_compaction(world, engine)
-        statuses = [await task.status()]
-        await drain(engine)
-        statuses.append(await task.status())
-        for status in statuses:
-            assert status.state == "expired"
-            assert "its message was removed" in status.error
-
-    run_for_a_month(world, work)
-
-
-@pytest.mark.parametrize("lost", ["raise", "skip"])
-def test_an_event_that_is_gone_when_its_message_comes_is_lost(run, lost):
-    """The consumer still has the message in its memory, but reads events from the log."""
-
-    async def work(engine):
-        store = EventStore(engine, "jobs", partitions=1)
-        await store.append("account-1", Event("Paid", 1))
-        async with store.persistent_subscription(
-            "workers", config=PersistentConfig(lost=lost)
-        ) as events:
-            await asyncio.sleep(1)
-            await shorten_retention(engine)
-            if lost == "raise":
-                with pytest.raises(OffsetOutOfRange):
-                    await events.poll(timeout=2)
-            else:
-                assert await events.poll(timeout=2) == []
-        assert await counts(engine) == ((1, 0, 1) if lost == "raise" else (1, 1, 0))
-
-    run(work)
-
-
-# ---- delays
-
-
-@pytest.mark.parametrize("is_cached", [True, False])
-def test_a_delay_that_the_topic_cannot_keep_is_refused(run, monkeypatch, is_cached):
-    if not is_cached:
-        monkeypatch.setattr(record_reader, "REMEMBERED_BYTES_MAX", 0)
-
-    async def work(engine):
-        await fill(engine, "old", retention="20s")
-        await asyncio.sleep(8)
-        await engine.publish("jobs", "young", timestamp=datetime(2001, 1, 1, tzinfo=UTC))
-        async with queue(engine) as jobs:
-            old, young = await anext(jobs), await anext(jobs)
-            with pytest.raises(ConfigError, match="retention of 20s ends in 11s"):
-                await jobs.nack(iter([young, old]), delay=15)
-            await young.nack(delay=15)
-            await engine.alter_topic("jobs", retention="1m")
-            await old.nack(delay=15)
-            assert (await jobs.describe()).delayed == 2
 
     run(work)
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from aegis_cluster import StreamingEngine
+from aegis_cluster import ConfigError, StreamingEngine
 from aegis_cluster.errors import SubscriptionInUse
 from aegis_cluster.testing import simulated
 from tests.engine.test_outages import stop
@@ -51,10 +51,10 @@ def test_a_reset_is_refused():
     after_a_failover(operate)
 
 
-def test_a_second_queue_with_the_same_handler_does_not_take_over_the_tasks(caplog):
+def test_a_second_queue_with_the_same_handler_does_not_take_over_the_tasks():
     async def operate(engine, handler):
-        async with working(engine, "jobs", handler, name="new"):
-            await asyncio.sleep(10)
-        assert "The queue old keeps the states of the tasks of jobs, so new" in caplog.text
+        with pytest.raises(ConfigError, match="a second time"):
+            async with working(engine, "jobs", handler, name="new"):
+                pass
 
     after_a_failover(operate)

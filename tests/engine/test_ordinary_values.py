@@ -11,8 +11,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from aegis_cluster import StreamingEngine, sync
-from aegis_cluster.config import load_streaming_config
+from aegis_cluster import sync
 from aegis_cluster.errors import ConfigError, UnsupportedPayload
 from aegis_cluster.event import AggregateRoot, Event, EventStore
 from aegis_cluster.event.state import packed
@@ -110,22 +109,6 @@ def test_messages_without_headers_are_plain_values_and_a_time_is_a_start(place):
             assert (await anext(subscriber)).payload == b"bytes"
 
     place.run_with_engine(work)
-
-
-@in_simulated_time
-@pytest.mark.parametrize(("written", "again"), [(None, 0), (True, 0), (False, 1)])
-def test_a_written_auto_commit_counts_in_the_short_call(place, written, again):
-    config = load_streaming_config(arguments={"streaming.consumer.auto_commit": written})
-
-    async def work():
-        async with StreamingEngine.connect(place.world.bootstrap, config=config) as engine:
-            await engine.create_topic("t")
-            await engine.publish("t", 1)
-            for count in (1, again):
-                async with engine.subscribe("t", group="g", start="earliest") as subscriber:
-                    assert len(await subscriber.poll(timeout=2)) == count
-
-    place.run(work())
 
 
 @in_simulated_time

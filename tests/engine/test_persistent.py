@@ -509,7 +509,7 @@ def test_a_new_partition_is_read_although_its_metadata_come_late(
 
 
 @in_simulated_time
-def test_messages_removed_by_retention_are_skipped_in_their_partition_only(
+def test_removed_messages_are_skipped_in_their_partition_only(
     engine_run: Run, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Partition 0 is empty, and the subscription has the same position in it."""
@@ -524,10 +524,11 @@ def test_messages_removed_by_retention_are_skipped_in_their_partition_only(
             pass  # the subscription starts at offset 0
         await engine.publish_many(topic, range(5), keys=[key[1]] * 5)
         monkeypatch.setattr(retention, "wanted_start", wanted_start)
+        monkeypatch.setattr(retention.HoldChecker, "is_needed", False)
         async with asyncio.timeout(WAIT_MAX_S):
             while (await engine.offsets(topic))[1].log_start < 3:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
-        config = PersistentConfig(lost="skip")
+        config = PersistentConfig()
         async with engine.persistent_subscription(topic, "work", config) as queue:
             assert [message.payload for message in await some(queue, 2)] == [3, 4]
             await engine.publish(topic, Message(key=key[0], payload="first"))
@@ -598,15 +599,14 @@ def test_invalid_calls_of_a_persistent_subscription_are_refused(
         async with engine.persistent_subscription(
             topic, "work", PersistentConfig(start=Offset.LATEST)
         ) as queue:
-            with pytest.raises(ConfigError, match="ordered"):
-                await anext(
-                    engine.persistent_subscription(topic, "work", PersistentConfig(ordered=True))
-                )
             assert await queue.poll(timeout=0.2) == []
             await engine.publish(topic, Message(payload="new"))
             (message,) = await some(queue, 1)
             await queue.update(PersistentConfig(max_deliveries=1, ack_timeout="5s"))
             assert (await queue.describe()).config.max_deliveries == 1
+            await engine.persistent_subscription(topic, "work", max_deliveries=2).create()
+            with pytest.raises(ConfigError, match="max_deliveries is 2 and not 5"):
+                await engine.persistent_subscription(topic, "work", PersistentConfig()).create()
             with pytest.raises(ConfigError, match="another topic"):
                 await queue.update(PersistentConfig(dead_letter=topic))
             await engine.create_topic(f"{topic}.events", TopicConfig(kind="eventstore"))
@@ -634,7 +634,6 @@ def test_invalid_calls_of_a_persistent_subscription_are_refused(
         ({"max_in_flight": 0}, "max_in_flight"),
         ({"max_deliveries": 0}, "max_deliveries"),
         ({"strategy": "random"}, "strategy"),
-        ({"lost": "ignore"}, "lost"),
     ],
 )
 def test_an_invalid_persistent_config_is_refused_when_it_is_created(

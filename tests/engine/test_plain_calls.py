@@ -119,7 +119,7 @@ def test_a_group_given_in_a_config_object_is_acknowledged_by_the_program(
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)
         await engine.publish_many(topic, [1, 2])
-        config = SubscribeConfig(group_id=topic, start="earliest")
+        config = SubscribeConfig(group_id=topic, ack_mode="manual", start="earliest")
         async with engine.subscribe(topic, config) as messages:
             assert len(await messages.poll(2)) == 2
         assert sum((await engine.group(topic).lag()).values()) == 2

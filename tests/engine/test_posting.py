@@ -406,7 +406,8 @@ def test_closing_in_a_hurry_logs_the_number_of_posted_messages(
             with pytest.raises(OutcomeUnknown):
                 await producer.flush(timeout=0.05)
             producer.post(topic, 7)
-            await producer.close(timeout=0.05)
+            with pytest.raises((OutcomeUnknown, RequestTimeout)):
+                await producer.close(timeout=0.05)
 
     run(test())
     (reported,) = caplog.messages
@@ -430,7 +431,8 @@ def test_posted_messages_of_a_closed_event_loop_are_counted(
             loop = asyncio.new_event_loop()
             await asyncio.to_thread(loop.run_until_complete, work(engine))
             loop.close()
-            await engine.close()
+            with pytest.raises(OutcomeUnknown):
+                await engine.close()
 
     asyncio.run(test())
     assert [reported for reported in caplog.messages if reported.startswith("5 messages")]

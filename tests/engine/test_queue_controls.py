@@ -121,17 +121,13 @@ def test_a_postponed_task_uses_no_attempt(run, postpone, caplog):
     assert "Postpone" not in caplog.text
 
 
-def test_postponing_beyond_the_retention_fails_the_attempt_unless_the_queue_keeps_it(run):
+def test_a_task_can_be_postponed_beyond_the_retention(run):
     async def handler(job):
         raise Postpone("2h")
 
     async def work(engine, queue):
         await engine.alter_topic("jobs", retention="1h")
         async with working(engine, "jobs", handler, max_deliveries=1):
-            with pytest.raises(TaskFailed, match="keep_unfinished"):
-                await (await engine.enqueue("jobs", 1)).result()
-            await queue.update(keep_unfinished=True)
-            await asyncio.sleep(1)
             await engine.enqueue("jobs", 2)
             await asyncio.sleep(1)
             assert (await queue.describe()).delayed == 1

@@ -1,12 +1,22 @@
-"""Released defaults that surprise users warn when they take effect, and have an alternative."""
+"""A program that sets no option loses and repeats nothing."""
 
 from __future__ import annotations
 
 import asyncio
+import inspect
+from contextlib import nullcontext
 
 import pytest
 
-from aegis_cluster import Background, SubscribeConfig, Worker
+from aegis_cluster import (
+    ConfigError,
+    Misuse,
+    OutcomeUnknown,
+    RequestTimeout,
+    SubscribeConfig,
+    TaskQueue,
+    TopicNotFound,
+)
 from aegis_cluster.event import Event
 from aegis_cluster.testing import simulated
 from tests.places import SimulatedCluster
@@ -20,63 +30,110 @@ def run():
         yield SimulatedCluster(world).run_with_engine
 
 
-def test_a_new_group_says_once_how_many_messages_it_skips(run, caplog):
-    async def work(engine):
-        async def join(group, **options):
-            async with engine.subscribe("t", group=group, **options) as subscriber:
-                await subscriber.poll(timeout=1)
-
-        await engine.create_topic("t", partitions=2)
-        await join("before-any")
-        await engine.publish_many("t", range(5))
-        await join("chosen", start="latest")
-        await join("new")
-        await join("new")
-
-    run(work)
-    (warning,) = caplog.messages
-    assert warning.startswith("Group new starts at the end of t, and skips up to 5 messages.")
+async def payloads(engine, *config, **options):
+    async with engine.subscribe("t", *config, **options) as subscriber:
+        return [message.payload for message in await subscriber.poll(timeout=2)]
 
 
-@pytest.mark.parametrize(("ack_mode", "warns"), [(None, True), ("manual", False), ("auto", False)])
-def test_a_running_member_warns_if_it_is_manual_only_by_default(run, caplog, ack_mode, warns):
+def test_only_a_group_that_stores_offsets_begins_at_the_earliest_message(run):
     async def work(engine):
         await engine.create_topic("t")
-        await engine.publish("t", 1)
-        config = SubscribeConfig("g", "earliest", ack_mode=ack_mode)
-        async with engine.subscribe("t", config) as subscriber:
-            assert len(await subscriber.poll(timeout=5)) == 1
-            await subscriber.poll(timeout=70)
-            assert ("defaults to manual acknowledgement" in caplog.text) == warns
+        await engine.publish_many("t", range(3))
+        assert await payloads(engine, group="new") == [0, 1, 2]
+        assert await payloads(engine, group="new") == []
+        assert await payloads(engine, SubscribeConfig("object", ack_mode="auto")) == [0, 1, 2]
+        assert await payloads(engine, group="late", start="latest") == []
+        assert await payloads(engine, group="late") == []
+        assert await payloads(engine, group="forgetful", ack_mode="none") == []
+        assert await payloads(engine) == []
+        with pytest.raises(ConfigError, match='ack_mode="manual" if the program calls ack'):
+            engine.subscribe("t", SubscribeConfig("unclear"))
 
     run(work)
 
 
-@pytest.mark.parametrize("skips", [False, True])
-def test_a_further_queue_can_leave_out_cancelled_tasks(run, caplog, skips):
+def test_a_partition_that_is_newer_than_imported_offsets_is_read_from_its_beginning(run):
     async def work(engine):
-        seen = []
-
-        async def handle(job):
-            seen.append(job.payload)
-
-        async def first(job):
-            return "done"
-
         await engine.create_topic("t")
-        async with Background(engine, Worker("t", "first", first)):
-            await (await engine.enqueue("t", "finished")).result()
-        assert await (await engine.enqueue("t", "cancelled")).cancel()
-        await engine.enqueue("t", "waiting")
-        async with Background(engine, Worker("t", "second", handle, skip_cancelled=skips)):
-            await asyncio.sleep(5)
-        assert (
-            sum((await engine.persistent_subscription("t", "second").describe()).lag.values()) == 0
-        )
-        return seen
+        await engine.publish("t", "old")
+        await engine.group("imported").reset("latest", "t")
+        await engine.alter_topic("t", partitions=2)
+        await engine.publish_many("t", range(8), keys=map(str, range(8)))
+        async with engine.subscribe("t", group="imported", start="latest") as subscriber:
+            assert {(await anext(subscriber)).payload for _ in range(8)} == set(range(8))
 
-    assert run(work) == ["finished", *([] if skips else ["cancelled"]), "waiting"]
-    assert "skip_cancelled=True" in caplog.text
+    run(work)
+
+
+@pytest.mark.parametrize("end", ["producer", "engine", "block"])
+def test_every_way_of_closing_raises_a_failure_that_nobody_has_seen(run, end):
+    async def work(engine):
+        await engine.create_topic("t")
+        producer = engine.producer(request_timeout="3s")
+        await (await producer.send("t", "first"))
+        await engine.delete_topic("t")
+        producer.post("t", "lost")
+        await asyncio.sleep(70)  # the log has it by now
+        if end != "block":
+            with pytest.raises(TopicNotFound):
+                await (producer if end == "producer" else engine).close()
+
+    with pytest.raises(TopicNotFound) if end == "block" else nullcontext():
+        run(work)
+
+
+def test_closing_does_not_raise_a_failure_again(run):
+    async def work(engine):
+        await engine.create_topic("t")
+        producer = engine.producer(request_timeout="3s")
+        await (await producer.send("t", "first"))
+        pending = await producer.send("t", "refused")
+        with pytest.raises((OutcomeUnknown, RequestTimeout)):
+            await asyncio.gather(pending.receipt(), producer.close(timeout=0))
+
+    run(work)
+
+
+def test_a_declared_option_of_a_topic_is_applied_or_refused(run):
+    async def work(engine):
+        async def retention_ms(**options):
+            await engine.create_topic("t", exist_ok=True, **options)
+            return (await engine.describe_topic("t")).settings.retention_ms
+
+        assert await retention_ms(retention="1s", partitions=2) == 1_000
+        assert await retention_ms(retention="2s") == 2_000
+        for options in ({"retention": "1s"}, {"partitions": 3}, {"cleanup": "compact"}):
+            with pytest.raises(ConfigError, match="Run `aegis topic alter t --"):
+                await retention_ms(retention_bytes="unlimited", **options)
+        with pytest.raises(ConfigError, match="cannot be removed"):
+            await retention_ms(retention="unlimited", partitions=1)
+        await engine.alter_topic("t", retention="1s", partitions=4)  # as an operator would
+        assert await retention_ms(retention="2s", partitions=2) == 1_000
+        assert await retention_ms(retention="unlimited") is None
+
+    run(work)
+
+
+def test_async_calls_work_in_the_background_tasks_of_frameworks(run):
+    tasks = TaskQueue("jobs")
+
+    @tasks.task
+    async def job() -> None: ...
+
+    async def work(engine):
+        channel = engine.channel("t")
+        for call in (channel.publish, channel.enqueue, engine.publish, job.enqueue, job.__call__):
+            assert inspect.iscoroutinefunction(call)
+        return engine, channel
+
+    engine, channel = run(work)
+    with pytest.raises(Misuse, match="use enqueue_blocking"):
+        job.enqueue()
+    with pytest.raises(Misuse, match=r"publish\(\) is async"):
+        engine.publish("t", 1)
+    with pytest.raises(Misuse, match=r"publish\(\) is async"):
+        channel.publish(1)
+    job.enqueue().close()  # it may be given to `asyncio.run`
 
 
 def test_attributes_of_other_libraries_get_a_hint(run):

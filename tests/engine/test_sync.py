@@ -104,7 +104,7 @@ def test_a_consumer_group_works_without_asyncio(tmp_path: Path) -> None:
     with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
         engine.create_topic("t")
         engine.publish_many("t", [1, 2, 3])
-        config = SubscribeConfig(group_id="g", start=Offset.EARLIEST)
+        config = SubscribeConfig(group_id="g", ack_mode="manual", start=Offset.EARLIEST)
         subscriber = engine.subscribe("t", config)
         # A callback may block, and ask its subscriber.
         subscriber.on_assigned = lambda places: reported.append(f"got {len(subscriber.positions)}")

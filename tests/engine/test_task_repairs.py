@@ -16,6 +16,7 @@ from aegis_cluster.client.tasks.watcher import TaskWatcher
 from aegis_cluster.errors import SubscriptionNotFound
 from aegis_cluster.wire.messages.tasks import SMALL_BYTES
 from aegis_cluster.wire.partitioner import key_hash
+from tests.engine.test_lost_messages import delete_records
 from tests.engine.test_tasks import Gate, run, until_state, working  # noqa: F401
 from tests.places import in_simulated_time
 
@@ -162,14 +163,16 @@ def test_a_raised_retention_saves_unique_tasks(run, topic):
 
 
 @in_simulated_time
-def test_those_who_wait_hear_that_retention_has_removed_their_tasks(run, topic):
+def test_those_who_wait_hear_that_their_tasks_were_removed(run, topic):
     async def main(engine):
         tasks = [await engine.enqueue(topic, 1, **naming) for naming in ({}, {"id": "a"})]
+        await asyncio.sleep(2)
+        await delete_records(engine, topic=topic)
         for task in tasks:
             with pytest.raises(TaskExpired, match="removed"):
                 await task.result(timeout=60)
 
-    run(main, retention="2s")
+    run(main)
 
 
 @in_simulated_time
@@ -470,7 +473,7 @@ def test_a_task_keeps_each_attempt_through_retries_and_a_purge(run, topic, kept,
 
 @in_simulated_time
 @pytest.mark.parametrize("deletes", [False, True])
-def test_a_renamed_queue_goes_on_and_one_with_another_handler_does_not(run, topic, deletes):
+def test_a_renamed_queue_goes_on_beside_an_observer(run, topic, deletes):
     audited = []
 
     async def main(engine):
@@ -481,7 +484,9 @@ def test_a_renamed_queue_goes_on_and_one_with_another_handler_does_not(run, topi
             await done.result()
         await (await engine.enqueue(topic, "cancelled")).cancel()
         waiting = await engine.enqueue(topic, "waiting", unique="u")
-        async with working(engine, topic, lambda job: audited.append(job.payload), name="audit"):
+        async with working(
+            engine, topic, lambda job: audited.append(job.payload), name="audit", observer=True
+        ):
             await asyncio.sleep(3)
         if deletes:
             await engine.persistent_subscription(topic, "old").delete()
@@ -489,7 +494,7 @@ def test_a_renamed_queue_goes_on_and_one_with_another_handler_does_not(run, topi
             assert [await done.result(), await waiting.result()] == ["done", "waiting"]
             assert await (await engine.enqueue(topic, "again", unique="u")).result() == "again"
         assert gate.begun == ["done", "waiting", "again"]
-        assert sorted(audited) == ["cancelled", "done", "waiting"]
+        assert sorted(audited) == ["done", "waiting"]
 
     run(main, partitions=2)
 

@@ -17,6 +17,7 @@ from aegis_cluster import (
     MessageTooLarge,
     Misuse,
     RequestTimeout,
+    ResultExpired,
     ResultTimeout,
     Schedule,
     TaskCancelled,
@@ -154,7 +155,7 @@ def test_a_replay_runs_a_failed_task_again(run, topic, options, naming):
 
 @in_simulated_time
 @pytest.mark.parametrize("naming", [{}, {"delay": 1}, {"id": "order 5"}])
-def test_unknown_expired_and_waiting_are_three_answers(run, topic, naming):
+def test_unknown_succeeded_and_waiting_are_three_answers(run, topic, naming):
     async def main(engine):
         task = await engine.enqueue(topic, "x", **naming)
         await asyncio.sleep(5)
@@ -166,8 +167,8 @@ def test_unknown_expired_and_waiting_are_three_answers(run, topic, naming):
         await asyncio.sleep(8)
         assert await engine.task(task.id).result(timeout=0) == "x"
         await asyncio.sleep(3)
-        assert (await task.status()).state == "expired"
-        with pytest.raises(TaskExpired, match="no longer kept"):
+        assert (await task.status()).state == "succeeded"
+        with pytest.raises(ResultExpired, match="no longer kept"):
             await engine.task(task.id).result()
         log = engine.cluster.metadata.topic(topic).identity
         others = ["", "nonsense", "gone:1.2.00000000", f"{topic}:other", f"{topic}:\ud800"]
@@ -397,13 +398,13 @@ def test_a_task_expires_with_and_without_a_worker(run, topic, naming):
 
 
 @in_simulated_time
-def test_a_task_that_retention_removes_expires(run, topic):
+def test_retention_spares_tasks_that_have_no_queue_yet(run, topic):
     async def main(engine):
         task = await engine.enqueue(topic, 1)
         unique = await engine.enqueue(topic, 2, unique="u")
         await asyncio.sleep(20)
-        assert [(await handle.status()).state for handle in (task, unique)] == ["expired"] * 2
-        assert (await engine.enqueue(topic, 3, unique="u")).is_new
+        assert [(await handle.status()).state for handle in (task, unique)] == ["waiting"] * 2
+        assert not (await engine.enqueue(topic, 3, unique="u")).is_new
 
     run(main, retention="5s")
 
@@ -574,17 +575,16 @@ def test_a_schedule_skips_ticks_while_its_task_is_unfinished(run, place, topic):
 
 
 @in_simulated_time
-def test_one_queue_keeps_the_states_and_passes_them_on_when_it_is_deleted(run, topic, caplog):
+def test_one_queue_keeps_the_states_and_passes_them_on_when_it_is_deleted(run, topic):
     async def main(engine):
         seen = Gate()
         seen.opened.set()
         async with working(engine, topic, name="first"):
             done = await engine.enqueue(topic, "done")
             await done.result()
-            async with working(engine, topic, seen, name="audit"):
+            async with working(engine, topic, seen, name="audit", observer=True):
                 await asyncio.sleep(2)
         assert seen.begun == ["done"]
-        assert "The queue first keeps the states" in caplog.text
         for old, new in (("first", "second"), ("second", "first")):
             cancelled, task = await engine.enqueue_many(topic, ["cancelled", new])
             await cancelled.cancel()

@@ -35,7 +35,7 @@ def as_release_5():
 
 async def old_task(engine, **options):
     await engine.create_topic("jobs")
-    async with working(engine, "jobs", lost="skip"):
+    async with working(engine, "jobs"):
         await (await engine.enqueue("jobs", "first")).result()
     with as_release_5():
         task = await engine.enqueue("jobs", "old", **options)
@@ -50,7 +50,7 @@ async def skip(engine, how):
         await queue(engine).reset("latest")
     else:
         await delete_records(engine)
-        async with working(engine, "jobs", lost="skip"):
+        async with working(engine, "jobs"):
             await asyncio.sleep(3)
 
 
@@ -61,7 +61,7 @@ def test_a_skipped_task_absorbs_no_new_one(run, how):
         await skip(engine, how)
         new = await engine.enqueue("jobs", "new", unique="sync")
         assert await engine.enqueue("jobs", "again", unique="sync") == new
-        async with working(engine, "jobs", lost="skip"):
+        async with working(engine, "jobs"):
             assert await new.result(timeout=30) == "new"
 
     run(work)
@@ -86,7 +86,7 @@ def test_a_task_that_still_waits_keeps_its_unique_name(run, is_delayed):
             await skip(engine, "reset")
         assert (await task.status()).state == ("delayed" if is_delayed else "waiting")
         assert await engine.enqueue("jobs", "new", unique="sync") == task
-        async with working(engine, "jobs", lost="skip"):
+        async with working(engine, "jobs"):
             assert await task.result(timeout=40) == "old"
 
     run(work)

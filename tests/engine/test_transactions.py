@@ -390,6 +390,8 @@ def test_a_failed_commit_of_the_start_position_is_retried(
         await engine.publish_many(topic, range(3))
         async with engine.subscribe(topic, exactly_once(f"g-{name}")) as subscriber:
             assert len(await subscriber.poll()) == 3
+            async with engine.producer(transactional_id=name) as p, p.transaction() as tx:
+                await tx.send_offsets(subscriber)
 
     engine_run(work)
 
@@ -801,7 +803,7 @@ def test_misuse_of_transactions_is_refused(engine_run: Run, topic: str, name: st
             async with producer.transaction() as tx:
                 with pytest.raises(Misuse):
                     await producer.transaction().__aenter__()
-                at_least_once = SubscribeConfig(group_id=f"g-{name}")
+                at_least_once = SubscribeConfig(group_id=f"g-{name}", ack_mode="manual")
                 async with engine.subscribe(topic, at_least_once) as subscriber:
                     with pytest.raises(Misuse):
                         await tx.send_offsets(subscriber)

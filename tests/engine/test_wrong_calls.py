@@ -214,7 +214,7 @@ def reading(e: Any, s: Any) -> Iterator[Case]:
         yield f"persistent_subscription {wrong!r}", Misuse, partial(subscribe, wrong)
     for fields in (
         {"max_in_flight": "5"}, {"max_in_flight": 0}, {"max_deliveries": "5"}, {"dead_letter": 5},
-        {"max_deliveries": -1}, {"ack_timeout": "5"}, {"start": "the end"}, {"lost": 5},
+        {"max_deliveries": -1}, {"ack_timeout": "5"}, {"start": "the end"}, {"observer": 5},
     ):  # fmt: skip
         yield f"PersistentConfig {fields}", ConfigError, partial(PersistentConfig, **fields)
         yield f"persistent {fields}", ConfigError, partial(subscribe, **fields)

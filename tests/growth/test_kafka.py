@@ -69,6 +69,23 @@ def test_a_group_that_is_behind_reads_added_partitions_last(kafka_module, protoc
 
 
 @pytest.mark.processes
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_a_group_that_has_committed_nothing_reads_an_added_partition(kafka_module, protocol):
+    engine, topic = kafka_module.engine, f"idle-{protocol}"
+    settings = {"bootstrap.servers": kafka_module.bootstrap_servers, "group.id": topic}
+    engine.create_topic(topic)
+    refresh = {"topic.metadata.refresh.interval.ms": 300}
+    with closing(Consumer(settings | PROTOCOLS[protocol] | refresh)) as consumer:
+        consumer.subscribe([topic])
+        wait_until(lambda: consumer.poll(0.05) or consumer.assignment(), "the member has joined")
+        engine.alter_topic(topic, partitions=2)
+        producer = Producer({"bootstrap.servers": kafka_module.bootstrap_servers})
+        producer.produce(topic, b"added", partition=1)
+        assert producer.flush(60) == 0
+        wait_until(lambda: consumer.poll(0.05), "the message of the added partition comes")
+
+
+@pytest.mark.processes
 @pytest.mark.parametrize("is_idempotent", [True, False])
 def test_a_producer_learns_of_the_growth_at_its_next_write(kafka_module, is_idempotent):
     engine, topic = kafka_module.engine, f"nudged-{is_idempotent}"

@@ -45,7 +45,10 @@ pytestmark = pytest.mark.simulation
 def test_a_reader_that_starts_later_gets_each_key_in_order(options):
     async def work(world, engine):
         rounds = await write_generations(engine)
-        async with engine.subscribe(TOPIC, start="earliest", **options) as subscriber:
+        async with (
+            engine.producer(transactional_id="needed-for-exactly-once"),
+            engine.subscribe(TOPIC, start="earliest", **options) as subscriber,
+        ):
             assert by_key(await drain(subscriber, ACK_WAIT_S + 1)) == in_order(rounds)
 
     in_cluster(work)

@@ -447,3 +447,14 @@ def test_the_timeouts_of_a_waiting_task_are_found_and_fired():
             await task
 
     asyncio.run(main())
+
+
+def test_a_call_knows_whether_its_result_is_dropped():
+    found = []
+
+    def call():
+        found.append(internals.drops_result(inspect.currentframe().f_back))
+        return found
+
+    call()
+    assert call() == [True, False]

@@ -46,6 +46,7 @@ class Worker:
     async def run(self, mode: DeliveryMode) -> None:
         config = SubscribeConfig(
             group_id=f"{self.topic}-group",
+            ack_mode="manual",
             start=Offset.EARLIEST,
             delivery_mode=mode,
             session_timeout="2s",

@@ -53,7 +53,7 @@ def test_explain_names_a_stuck_consumer_and_nodes_that_are_down(tmp_path: Path) 
         async with nodes.engine() as engine:
             await engine.create_topic("orders", TopicConfig(partitions=2))
             await until_all(nodes, ["serves", "serves"], "partition", "orders")
-            config = SubscribeConfig(group_id="billing", start=Offset.EARLIEST)
+            config = SubscribeConfig(group_id="billing", ack_mode="manual", start=Offset.EARLIEST)
             async with engine.subscribe("orders", config) as subscriber:
                 await engine.publish_many("orders", range(200), keys=map(str, range(200)))
                 await subscriber.poll(500, timeout=10)  # none of these messages is acknowledged

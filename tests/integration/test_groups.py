@@ -81,7 +81,7 @@ def test_a_group_survives_the_kill_of_its_coordinator_and_of_a_consumer(
         async with nodes.engine() as engine:
             await engine.create_topic("numbers", TopicConfig(partitions=4))
             await engine.publish_many("numbers", range(400), keys=map(str, range(400)))
-            watch = SubscribeConfig(group_id="workers", start=Offset.EARLIEST)
+            watch = SubscribeConfig(group_id="workers", ack_mode="manual", start=Offset.EARLIEST)
             async with engine.subscribe("numbers", watch):
                 pass  # this creates the group with its start at the earliest offset
             processes.extend(consumer(nodes, "workers", file) for file in (first, second))

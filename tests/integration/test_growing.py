@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(240)]
 
 
-GROUPED = SubscribeConfig(group_id="shippers", start=Offset.EARLIEST, max_poll_records=10)
+GROUPED = SubscribeConfig(
+    group_id="shippers", ack_mode="manual", start=Offset.EARLIEST, max_poll_records=10
+)
 
 
 def voters(running: RunningCluster, topic: str) -> set[tuple[int, ...]]:

@@ -13,7 +13,7 @@ import pytest
 from aiokafka import AIOKafkaProducer
 from aiokafka.errors import KafkaConnectionError
 from confluent_kafka import Producer
-from confluent_kafka.admin import AdminClient
+from confluent_kafka.admin import AdminClient, NewTopic
 
 from aegis_cluster.kafka.errors import ErrorCode
 from aegis_cluster.kafka.messages.cluster import MetadataRequest
@@ -69,8 +69,12 @@ def settings(nodes, mechanism, name="ann", password=PASSWORD):
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 def test_confluent_kafka_writes_to_all_nodes(encrypted, mechanism):
     producer, errors = Producer(settings(encrypted, mechanism)), []
+    admin = AdminClient(settings(encrypted, mechanism))
+    admin.create_topics([NewTopic(mechanism, 4)])[mechanism].result()
     for partition in range(4):
-        producer.produce("t", b"x", partition=partition, on_delivery=lambda e, _: errors.append(e))
+        producer.produce(
+            mechanism, b"x", partition=partition, on_delivery=lambda e, _: errors.append(e)
+        )
     assert producer.flush(100) == 0
     assert errors == [None] * 4
 

@@ -84,7 +84,7 @@ def test_naming_a_topic_creates_it_only_if_the_client_allows_that(wire):
         return topic.error_code, len(topic.partitions)
 
     assert found("named", False) == (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, 0)
-    assert found("named", True) == found("named", False) == (0, 4)
+    assert found("named", True) == found("named", False) == (0, 1)
     assert found("no/name", True) == found("", True) == (ErrorCode.INVALID_TOPIC_EXCEPTION, 0)
 
 

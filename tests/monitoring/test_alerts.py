@@ -50,7 +50,7 @@ CASES = {
     "AegisConsumerLagging": RUNS | {"aegis_consumer_lag_seconds": "400x60"},
     "AegisConsumerErrors": RUNS | {"aegis_consumer_last_error_age_seconds": "20x60"},
     "AegisTasksGivenUp": {'aegis_queue_tasks{state="dead"}': "1x60"},
-    "AegisTasksExpiring": {"aegis_queue_retention_used_ratio": "0.8x60"},
+    "AegisQueueHoldsOldWork": {"aegis_queue_retention_used_ratio": "1.2x60"},
     "AegisConsumerLagUnknown": {"aegis_consumer_lag_unknown": "1x60"},
     "AegisConsumersIncomplete": {"aegis_consumers_listed": "0x60"},
     "AegisCdcWarnings": {"aegis_cdc_warnings": "1x60"},

@@ -394,8 +394,6 @@ def test_a_stopped_consumer_needs_attention_after_retention_has_taken_its_work(c
     async def read(engine, name):
         async with engine.subscribe("orders", group=name, start="earliest") as orders:
             await orders.poll(100, timeout=5)
-        async with engine.persistent_subscription("orders", name) as queue:
-            await queue.ack(await queue.poll(timeout=5))
 
     cluster.topics("orders", partitions=1, retention="60s")
     for name in ("late", "done"):
@@ -409,20 +407,17 @@ def test_a_stopped_consumer_needs_attention_after_retention_has_taken_its_work(c
     } == {
         "group done": (0, False),
         "group late": (0, True),
-        "queue orders/done": (0, False),
-        "queue orders/late": (0, True),
     }
     (metric,) = (
         metric for metric in consumer_metrics(found) if metric.name == "aegis_consumer_overtaken"
     )
     overtaken = [labels["consumer"] for labels, value in metric.samples if value]
-    assert sorted(overtaken) == ["late", "orders/late"]
-    explained = lookup.explain_in(found, "orders/late", "queue")
+    assert sorted(overtaken) == ["late"]
+    explained = lookup.explain_in(found, "late", "group")
     assert explained["blocked"]
     assert "retention has deleted its position in orders/0" in explained["summary"]
-    assert "`aegis explain subscription orders/late`" in explained["findings"][0]["do"]
     assert [*consumer_problems(view_of(map(summary_of, found.observed)))] == [
-        "group late is stopped and queue orders/late is stopped"
+        "group late is stopped"
     ]
 
 
@@ -451,7 +446,7 @@ def view_of(consumers):
 
 
 @pytest.mark.parametrize("state", ["waiting", "parked", "dead"])
-def test_a_queue_warns_before_retention_takes_its_work(cluster, capsys, state):
+def test_a_queue_that_holds_old_work_is_named(cluster, capsys, state):
     async def fill(engine):
         options = {"dead_letter": "dead"} if state == "dead" else {}
         async with engine.persistent_subscription("mails", "send", **options) as mails:
@@ -460,9 +455,6 @@ def test_a_queue_warns_before_retention_takes_its_work(cluster, capsys, state):
                 await (await anext(mails)).nack(retry=False)
         await engine.alter_topic(options.get("dead_letter", "mails"), retention="20s")
 
-    def update(engine):
-        return engine.persistent_subscription("mails", "send").update(keep_unfinished=True)
-
     def status():
         show_consumers(view_of(look(cluster).values()))
         return " ".join(capsys.readouterr().out.split())
@@ -470,14 +462,12 @@ def test_a_queue_warns_before_retention_takes_its_work(cluster, capsys, state):
     cluster.topics("mails", partitions=1)
     cluster.run("app", fill)
     cluster.sleep(6)
-    assert "retention" not in status()
-    cluster.sleep(10)
-    assert "It loses work to retention in" in status()
+    assert "holds work" not in status()
+    cluster.sleep(30)
+    assert "It holds work from" in status()
     tasks = look(cluster)["mails/send"].tasks
-    assert 0.75 < tasks.retention_used < 1
-    assert 0 < tasks.expires_seconds < 5
-    cluster.run("app", update)
-    assert look(cluster)["mails/send"].tasks.retention_used is None
+    assert tasks.retention_used > 1
+    assert tasks.held_seconds > 30
 
 
 def test_a_paused_queue_is_stopped_and_not_stuck(cluster):

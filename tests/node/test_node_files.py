@@ -164,10 +164,10 @@ def test_options_about_new_topics_replace_their_settings(tmp_path: Path) -> None
     before = node.file.read_text().replace("= 12", "= 12  # ours")
     node.file.write_text(before)
     assert changes_for([node], ClusterOptions(kafka=True, kafka_create_topics=True)) == []
-    (node,) = switch_on(tmp_path, ClusterOptions(kafka_create_topics=False, kafka_partitions=1))
-    assert node.file.read_text() == before.replace("= 12", "= 1") + "kafka_create_topics = false\n"
+    (node,) = switch_on(tmp_path, ClusterOptions(kafka_create_topics=False, kafka_partitions=2))
+    assert node.file.read_text() == before.replace("= 12", "= 2") + "kafka_create_topics = false\n"
     reported = arguments_of(node.config)
-    assert (reported.create_topics, reported.partitions) == (False, 1)
+    assert (reported.create_topics, reported.partitions) == (False, 2)
 
 
 def test_an_interrupted_addition_goes_on_with_its_ports(tmp_path: Path) -> None:

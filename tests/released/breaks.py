@@ -36,6 +36,31 @@ BREAKS = (
     "subscription ",
     "cluster recover --dry-run --json.json.finalizes",
     "partition recover pair/0 pair/1 pair/2 --dry-run --json.json.finalizes",
+    # Messages, queues and tasks
+    "aegis_cluster.PersistentConfig: arguments by place",
+    *(
+        f"aegis_cluster.PersistentConfig{separator}{option}"
+        for separator in ". "
+        for option in ("keep_unfinished", "lost", "on_mismatch", "skip_cancelled")
+    ),
+    "[node] kafka_partitions: 4",
+    "[streaming.kafka] partitions: 4",
+    "[streaming.consumer] auto_commit",
+    "aegis kafka up --partitions: 4",
+    "aegis_cluster.testing.kafka_options.KafkaOptions partitions: 4",
+    "aegis consume --from: latest",
+    "aegis_cluster.SubscribeConfig start",
+    "aegis queue update --keep-unfinished",
+    "aegis queue update --no-keep-unfinished",
+    "GET /ui/api/queues/jobs/workers.json.config.keep_unfinished",
+    "queue describe mails mailers --json.json.keep_unfinished",
+    "queue update mails mailers --max-deliveries 7 --json.json.keep_unfinished",
+    ".OpenAPI Tasks.properties.expires_seconds",
+    "GET /ui/api/consumers.json.consumers[].tasks.expires_seconds",
+    "cluster status --all --partitions --json.json.consumers[].tasks.expires_seconds",
+    "consumer list --json.json[].tasks.expires_seconds",
+    "explain queue jobs/workers --watch 10ms --json.json.consumer.tasks.expires_seconds",
+    "explain subscription jobs/workers --watch 10ms --json.json.consumer.tasks.expires_seconds",
     # Security and operation
     "aegis acl disable",
     "acl disable ",

@@ -80,7 +80,7 @@ async def store_topics(engine: StreamingEngine) -> None:
     await engine.publish_many("zipped", messages(70))
     await engine.publish_many("latest", [Message(key="a", payload=n) for n in range(3)])
     async with engine.subscribe(
-        "plain", SubscribeConfig(group_id="readers", start=EARLIEST)
+        "plain", SubscribeConfig(group_id="readers", start=EARLIEST, ack_mode="manual")
     ) as group:
         read = await group.poll(30, timeout=10)
         for message in read:
@@ -108,7 +108,7 @@ async def go_on_with_topics(engine: StreamingEngine) -> None:
     assert [message.payload for message in await read_all(engine, "latest")][-1] == 2
     assert (await engine.describe_topic("latest")).settings.compacts
     async with engine.subscribe(
-        "plain", SubscribeConfig(group_id="readers", start=EARLIEST)
+        "plain", SubscribeConfig(group_id="readers", start=EARLIEST, ack_mode="manual")
     ) as group:
         assert (await group.poll(1, timeout=30))[0].offset == 30
     producer = engine.producer(ProducerConfig(transactional_id="billing-1"))

@@ -32,7 +32,7 @@ NEVER_SENT = {
     errors.SubjectKeyMissing,
     errors.WindowTooLarge, errors.BackupDamaged, errors.IncompatibleSchema, errors.QueryFailed,
     errors.ResultTimeout, errors.TaskCancelled, errors.TaskExpired, errors.TaskFailed,
-    errors.TaskNotFound, errors.SignalTimeout, errors.WorkflowChanged,
+    errors.TaskNotFound, errors.SignalTimeout, errors.WorkflowChanged, errors.ResultExpired,
 }  # fmt: skip
 """Backups, event stores, processors, models and tasks raise these only in their own program."""
 
@@ -95,6 +95,7 @@ def test_error_codes_never_change() -> None:
         "THROTTLED": 155,
         "DISK_FULL": 156,
         "BUFFER_FULL": 157,
+        "TOPIC_FULL": 158,
         "TRANSACTION_ABORTED": 160,
         "NO_OPEN_TRANSACTION": 161,
         "UNAUTHORIZED": 170,

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeV
 from aegis_cluster.background.task_queue.connection import TaskConnection
 from aegis_cluster.background.task_queue.handle import BlockingTaskHandle, TaskHandle
 from aegis_cluster.basics.options import check_names
+from aegis_cluster.client.fixed_arguments import require_await
 from aegis_cluster.client.tasks.options import EnqueueOptions
 from aegis_cluster.client.tasks.outbox_task import OutboxTask, handle_of
 from aegis_cluster.client.tasks.planned import PlannedTask
@@ -110,6 +111,8 @@ class TaskFunction(Generic[P, Returned, Result]):
         type, and the errors of `engine.enqueue`.
         """
         call = self.signature.encode_arguments(args, kwargs)  # before the caller changes them
+        if python_internals.running_loop() is None:
+            require_await("enqueue", python_internals.calling_frame(), "enqueue_blocking()")
 
         async def send() -> TaskHandle[Result]:
             connection = await TaskConnection.open(self._chosen_sender())
@@ -180,5 +183,13 @@ class TaskFunction(Generic[P, Returned, Result]):
         return task
 
 
-# As a decorator, this would hide the signature from type checkers.
+class AsyncTaskFunction(TaskFunction[P, Returned, Result]):
+    """The task of an async function. Frameworks look at `__call__` before they await a call."""
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Returned:
+        return self.__wrapped__(*args, **kwargs)
+
+
+# As a decorator, this would hide the signatures from type checkers.
+python_internals.mark_coroutine_function(AsyncTaskFunction.__call__)
 python_internals.mark_coroutine_function(TaskFunction.enqueue)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
@@ -12,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, Self, TypeVar
 
 from aegis_cluster.background.task_queue.connection import default_engine
 from aegis_cluster.background.task_queue.decorators import hides_function
-from aegis_cluster.background.task_queue.function import TaskFunction
+from aegis_cluster.background.task_queue.function import AsyncTaskFunction, TaskFunction
 from aegis_cluster.background.task_queue.names import DeclaredName
 from aegis_cluster.background.task_queue.running import RunningTask
 from aegis_cluster.background.task_queue.signature import TaskSignature
@@ -22,7 +21,8 @@ from aegis_cluster.basics.options import parse_options
 from aegis_cluster.client.subscriptions.declining import Declined
 from aegis_cluster.client.subscriptions.descriptions import PersistentConfig
 from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
-from aegis_cluster.client.subscriptions.providing import ensure_queue
+from aegis_cluster.client.subscriptions.providing import ensure_first_task_queue
+from aegis_cluster.client.tasks.calls import task_calls
 from aegis_cluster.client.tasks.options import TaskConfig, TaskOptions
 from aegis_cluster.client.topics import ensure_topic
 from aegis_cluster.client.user_functions import is_async, is_generator
@@ -43,8 +43,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _JOB: Final[ContextVar[RunningTask | None]] = ContextVar("task", default=None)
-
-log = logging.getLogger(__name__)
 
 
 class TaskDecorator(Protocol):
@@ -71,8 +69,7 @@ class TaskQueue(Worker[Any]):
     name: that of the queue.
     engine: the engine that enqueues, of either form. None: the one that runs this queue or the
         calling task, or otherwise one for `AEGIS_BOOTSTRAP`.
-    options: those of `Worker`. A queue that exists gets those whose values have changed in the
-        code, and a new one has `keep_unfinished` on.
+    options: those of `Worker`.
 
     Raises `ConfigError` and `Misuse` for wrong options.
     """
@@ -85,8 +82,6 @@ class TaskQueue(Worker[Any]):
         engine: object = None,
         **options: Unpack[WorkerOptions],
     ) -> None:
-        options.setdefault("on_mismatch", "update")
-        options.setdefault("keep_unfinished", "if_new")
         super().__init__(topic, name, repr, **options)
         if engine is not None and not hasattr(type(engine), "create_topic"):
             raise Misuse(f"engine is {engine!r:.60}; give a StreamingEngine or a LazyEngine.")
@@ -131,11 +126,10 @@ class TaskQueue(Worker[Any]):
                 f"{function!r:.60} cannot be a task; give a function that returns a result."
             )
         if name is None and hides_function(function) and function.__name__ not in self.names:
-            log.warning(
-                "A task of %s is named %s after its decorator, so another function may get its"
-                " calls one day. Use functools.wraps in the decorator, or give name=.",
-                self.topic,
-                function.__name__,
+            raise Misuse(
+                f"A task of {self.topic} would be named {function.__name__} after its decorator,"
+                " so another function might get its calls one day. Use functools.wraps in the"
+                f" decorator, or give name={function.__name__!r} to keep its waiting calls."
             )
         name = arguments.name(function.__name__ if name is None else name, "name")
         declared = DeclaredName(function)
@@ -145,7 +139,8 @@ class TaskQueue(Worker[Any]):
         signature.check_declaration()
         self.names[name] = declared
         self._function_options[name] = config.header(0)
-        self._functions[name] = TaskFunction(self, signature, options)
+        kind = AsyncTaskFunction if is_async(function) else TaskFunction
+        self._functions[name] = kind(self, signature, options)
         return self._functions[name]
 
     @property
@@ -182,14 +177,17 @@ class TaskQueue(Worker[Any]):
 
     async def provide(self, session: Session) -> None:
         """Create the topic and its queue at their first use. It is for this package."""
-        if await ensure_topic(session, self.topic):
+        await ensure_topic(session, self.topic)
+        tasks = await task_calls(session, self.topic, session.deadline(None))
+        if not (tasks.is_used or tasks.is_provided):
             options = {name: value for name, value in self._of_queue.items() if name != "type"}
             config = PersistentConfig(**options)
             queue: PersistentSubscription[Any]
             queue = PersistentSubscription(session, self.topic, self.name, config, named=options)
             queue.name_handler(self.handler)
             queue.functions = dict.fromkeys(self._functions, "")
-            await ensure_queue(queue)
+            await ensure_first_task_queue(queue, session.deadline(None))
+            tasks.is_provided = True
 
     def planners(self) -> list[Planner]:
         """Return the object by which `aegis plan` checks the options and the waiting calls."""
@@ -201,14 +199,17 @@ class TaskQueue(Worker[Any]):
 
     @classmethod
     def check_together(cls, parts: Sequence[Self]) -> None:
-        """Warn of two functions with one name in one queue. They may be two versions of it."""
+        """Raise `Misuse` for two functions with one name in one queue."""
         known: dict[tuple[str, str, str], DeclaredName] = {}
         for part in parts:
             for name, declared in part.names.items():
                 first = known.setdefault((part.topic, part.name, name), declared)
                 if first.function != declared.function:
-                    text = "Two TaskQueues of %s have a task %s, and either may run its calls."
-                    log.warning(text, part.topic, name)
+                    raise Misuse(
+                        f"Two TaskQueues of {part.topic} have a task {name}, and either would run"
+                        " its calls. Give each TaskQueue a topic of its own, or one task another"
+                        " name=."
+                    )
 
     def _signatures(self) -> dict[str, str]:
         return {name: function.signature.describe() for name, function in self._functions.items()}

@@ -25,6 +25,7 @@ import msgspec
 from aegis_cluster.background.task_queue import model_fields, paths
 from aegis_cluster.background.task_queue.decorators import VARIADIC, without_supplied
 from aegis_cluster.client.subscriptions.definitions import describe_type
+from aegis_cluster.client.tasks.results import with_lists
 from aegis_cluster.errors import CorruptRecord, Misuse, UnsupportedPayload
 from aegis_cluster.wire.models.hints import all_parts, has_fields
 from aegis_cluster.wire.models.kinds import is_model
@@ -183,7 +184,10 @@ class TaskSignature:
 
     def encode_result(self, result: object) -> object:
         """Check and convert a result. Raises `UnsupportedPayload`."""
-        return self._result.encode({"result": result})["result"]
+        try:
+            return self._result.encode({"result": result})["result"]
+        except UnsupportedPayload:
+            return self._result.encode({"result": with_lists(result)})["result"]
 
     def decode_result(self, stored: object) -> Any:
         """Undo `encode_result`. Raises `CorruptRecord`."""

@@ -179,7 +179,9 @@ class TopicRestore:
         self, cluster: ClusterClient, deadline: float, replicas: int | None
     ) -> TopicInfo:
         """Create the topic, unless an earlier run of the same restore has."""
-        settings = replace(self._source.settings, kind=TopicSettings().kind, is_importing=False)
+        settings = replace(
+            self._source.settings, kind=TopicSettings().kind, is_importing=False, declared=""
+        )
         try:
             return await self._create_with(settings, cluster, deadline, replicas)
         except InvalidTopic as error:

@@ -33,6 +33,7 @@ from aegis_cluster.broker.maintenance.compaction_state import (
     may_rest,
     old_enough_to,
 )
+from aegis_cluster.broker.maintenance.holds import Hold, HoldChecker
 from aegis_cluster.broker.maintenance.scavenging import (
     RARELY_MS,
     ClosedSegments,
@@ -91,6 +92,15 @@ STOP_BYTES = 128 * 1024 * 1024
 log = logging.getLogger(__name__)
 
 
+def _compactable_to(
+    partition: Partition, state: CompactionState, settings: TopicSettings
+) -> RecordOffset:
+    """Return the offset below which records may be removed. A record of an open transaction may
+    still be aborted, so it must replace nothing."""
+    below = min(partition.last_stable_offset, old_enough_to(partition, state, settings))
+    return below if state.free_to is None else RecordOffset(min(below, state.free_to))
+
+
 def compact_here(store: ShardStore, job: CompactionJob) -> CompactionResult | None:
     """Run one pass in this thread. Returns None if the files no longer match the job."""
     try:
@@ -132,6 +142,8 @@ class Compaction:
         """The replicas with closed segments that are not `_resting`. Every check looks at them."""
         self._resting: dict[LogId, LogIndex] = {}
         """The replicas that have nothing to do until they apply a frame after this one."""
+        self._holds = HoldChecker(env, self._note_hold)
+        self._asked_at_stop: set[LogId] = set()
         self._busy = False
         self._count = 0
         self._is_full = False
@@ -160,6 +172,19 @@ class Compaction:
                 self._queued.add(partition.log_id)
         self._begin_next()
 
+    def _note_hold(self, partition: Partition, hold: Hold) -> bool:
+        """Go on with a pass that has waited for the queues."""
+        if not self._env.has(partition) or self._settings(partition) is None:
+            return False
+        self._state(partition).free_to = hold.free_to
+        self._queued.add(partition.log_id)
+        self._begin_next()
+        return hold.free_to < hold.end
+
+    def _must_ask(self, state: CompactionState, settings: TopicSettings) -> bool:
+        """Whether a pass has to wait until the queues have said which records they need."""
+        return settings.compacts and self._holds.is_needed and state.free_to is None
+
     def _begin_next(self) -> None:
         # During a backup, a record after its cut could replace one that it has yet to copy.
         if self._busy or self._env.is_pinned or self._overdue is not None:
@@ -172,7 +197,8 @@ class Compaction:
             self._queued.remove(partition.log_id)
             settings = self._settings(partition)
             if settings is not None and self._begin(partition, settings):
-                return
+                break
+        self._holds.ask()
 
     @property
     def is_catching_up(self) -> bool:
@@ -211,7 +237,7 @@ class Compaction:
         if state.last is not None and frees_tombstones(state.last, settled):
             return True
         done_to = max(state.clean_to, settled.clean_to)
-        below = min(partition.last_stable_offset, old_enough_to(partition, state, settings))
+        below = _compactable_to(partition, state, settings)
         ends = (segment.header.before.offset for segment in partition.log.segments)
         due_ms = at_most(settings, COMPACTION_LAG_MS, WAITED_MS if settings.compacts else RARELY_MS)
         return (
@@ -234,8 +260,16 @@ class Compaction:
         state = self._state(partition)
         settings = self._settings(partition)
         assert settings is not None
+        if self._must_ask(state, settings):
+            if not self._holds.is_asking and partition.log_id not in self._asked_at_stop:
+                self._asked_at_stop.add(partition.log_id)
+                self._holds.hurry(partition)
+                self._holds.add(partition)
+                self._holds.ask()
+            if state.free_to is None:
+                return self._holds.is_asking
         self._watch(partition)
-        below = min(partition.last_stable_offset, old_enough_to(partition, state, settings))
+        below = _compactable_to(partition, state, settings)
         closed = partition.log.segments[:-1]
         index, settled = state.awaited = state.awaited or (partition.applied, partition.settled)
         if partition.snapshot.index < index:
@@ -345,14 +379,17 @@ class Compaction:
         if len(partition.log.segments) < 2:
             return False
         self._watch(partition)
-        # A record of an open transaction may still be aborted, so it must replace nothing.
-        below = min(partition.last_stable_offset, old_enough_to(partition, state, settings))
+        below = _compactable_to(partition, state, settings)
         specs = segments_of(partition.log, partition.applied, below)
         settled = partition.settled
         if not (specs and self._is_due(partition, state, settings, specs, settled)):
-            if may_rest(partition, state, settings):
+            if state.free_to is None and may_rest(partition, state, settings):
                 self._resting[partition.log_id] = partition.applied
                 self._watched.remove(partition.log_id)
+            state.free_to = None
+            return False
+        if self._must_ask(state, settings):
+            self._holds.add(partition)
             return False
         # A restart cannot apply removed frames, so a snapshot comes first. Its index is fixed once,
         # because under steady writes no snapshot ever reaches the applied index.
@@ -362,6 +399,7 @@ class Compaction:
             partition.want_snapshot()
             return False
         state.awaited = None
+        state.free_to = None
         if specs:
             self._start(partition, state, self._job(partition, settings, specs, settled), settled)
         return bool(specs)

@@ -55,6 +55,8 @@ class CompactionState:
     since_ms: int
     """When this process first checked the partition, on the shard's clock."""
     last: LastPass | None = None
+    free_to: int | None = None
+    """No queue needs the records below this offset; None: the next pass has to ask."""
     hidden_events: int = 0
     """The number of logically deleted events in an event store at the last pass."""
     wanted_to: int = 0

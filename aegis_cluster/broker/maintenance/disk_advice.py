@@ -59,6 +59,6 @@ def _how_to_shrink(topic: TopicInfo) -> str:
     if not topic.settings.deletes:
         return f"It is compacted, so retention does not apply; remove it with {delete}."
     return (
-        f"Run `aegis topic alter {topic.name} --retention DURATION`, or {delete}. What a queue with"
-        " keep_unfinished still needs goes only by `--retention-bytes` or `aegis queue purge`."
+        f"Run `aegis topic alter {topic.name} --retention DURATION`, or {delete}. What a queue"
+        " needs stays until it is done, purged or dismissed; see `aegis queue list`."
     )

@@ -1,10 +1,7 @@
-"""Asks the coordinators of queues before retention deletes records.
+"""Asks the coordinators of queues before retention or compaction removes records.
 
-A queue with `keep_unfinished` holds back the deletion of its unacknowledged messages by age, and a
-workflow that of its message by age and size. A queue may be in any partition of `__subscriptions`,
-so all are asked, once for all logs of this shard that have something to delete.
-
-The rule it protects: no record is deleted by age without a fresh answer from every coordinator.
+No record is removed without a fresh answer from every partition of `__subscriptions`, since a queue
+may be in any of them. One question covers all logs of this shard that have something to remove.
 """
 
 from __future__ import annotations
@@ -13,7 +10,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.broker.transactions.leaders import LeaderCache
 from aegis_cluster.errors import AegisError, NotLeader, NotReady, PeerViolation
@@ -37,10 +34,23 @@ HELD_MS: Final = 5_000
 """The pause before the coordinators are asked again about a log that a queue holds."""
 LOGS_AT_ONCE: Final = 1_000
 WARN_MS: Final = 60_000
-SIZE_WAIT_MS: Final = 600_000
-"""After so long without an answer, a limit of size applies regardless of workflows."""
 
 log = logging.getLogger(__name__)
+
+
+class Hold(NamedTuple):
+    """The answer about one log.
+
+    needed: the lowest offset that a queue needs; None if no queue reads the log.
+    end: where the log ended at the question. A queue that is newer may need what follows.
+    """
+
+    needed: int | None
+    end: int
+
+    @property
+    def free_to(self) -> int:
+        return self.end if self.needed is None else min(self.needed, self.end)
 
 
 @dataclass(slots=True, eq=False)
@@ -48,38 +58,26 @@ class _Round:
     """One question to all coordinators."""
 
     partitions: list[Partition]
+    ends: list[int]
     unanswered: int
     lowest: dict[LogId, int] = field(default_factory=dict)
-    workflows: dict[LogId, int] = field(default_factory=dict)
     error: AegisError | None = None
 
 
 class HoldChecker:
     """Collects the logs that have old records, and asks about them together.
 
-    delete: gets a partition, and the lowest offsets that a queue and a workflow need there, or
-        None. Returns whether old records remain.
+    on_answer: gets a partition with its hold. Returns whether to wait before the next question.
     """
 
-    def __init__(
-        self, env: Environment, delete: Callable[[Partition, int | None, int | None], bool]
-    ) -> None:
+    def __init__(self, env: Environment, on_answer: Callable[[Partition, Hold], bool]) -> None:
         self._env = env
-        self._delete = delete
+        self._on_answer = on_answer
         self._leaders = LeaderCache(env)
         self._wanted: dict[LogId, Partition] = {}
         self._held_until_ms: dict[LogId, int] = {}
         self._warn_ms: int | None = None
-        self._failing_since_ms: int | None = None
         self.is_asking = False
-
-    @property
-    def holds_by_size(self) -> bool:
-        """Whether a deletion by size waits for the answer too. It must not cost the node's disk."""
-        env = self._env
-        since_ms = self._failing_since_ms
-        is_in_time = since_ms is None or env.now_ms < since_ms + SIZE_WAIT_MS
-        return is_in_time and not env.store.space.is_full
 
     @property
     def is_needed(self) -> bool:
@@ -91,14 +89,21 @@ class HoldChecker:
         if self._held_until_ms.get(partition.log_id, 0) <= self._env.now_ms:
             self._wanted[partition.log_id] = partition
 
+    def hurry(self, partition: Partition) -> None:
+        """End the pause for a log, whose settings have changed."""
+        self._held_until_ms.pop(partition.log_id, None)
+
     def ask(self) -> None:
         """Ask about the collected logs, unless a question is under way."""
         if self.is_asking or not self._wanted:
             return
         partitions = [self._wanted.pop(log_id) for log_id in list(self._wanted)[:LOGS_AT_ONCE]]
-        logs = tuple(AgedLog(p.name.topic, p.log_id, p.log_start_offset) for p in partitions)
+        logs = tuple(
+            AgedLog(p.name.topic, p.log_id, p.log_start_offset, p.admission.full_at is not None)
+            for p in partitions
+        )
         coordinators = self._env.metadata.topics[SUBSCRIPTIONS_TOPIC].partitions
-        asking = _Round(partitions, len(coordinators))
+        asking = _Round(partitions, [p.high_watermark for p in partitions], len(coordinators))
         self.is_asking = True
         for placed in coordinators:
             self._call(
@@ -133,8 +138,6 @@ class HoldChecker:
                 holds = read(RetentionHolds, reply.fields)
                 for held, offset in holds.lowest:
                     asking.lowest[held] = min(offset, asking.lowest.get(held, offset))
-                for held, offset in holds.workflows:
-                    asking.workflows[held] = min(offset, asking.workflows.get(held, offset))
             except PeerViolation as error:
                 asking.error = error
         asking.unanswered -= 1
@@ -145,15 +148,13 @@ class HoldChecker:
     def _conclude(self, asking: _Round) -> None:
         now_ms = self._env.now_ms
         if asking.error is not None:
-            self._failing_since_ms = self._failing_since_ms or now_ms
             self._warn(asking.error)
             return
         self._warn_ms = None
-        self._failing_since_ms = None
         self._held_until_ms = {at: ms for at, ms in self._held_until_ms.items() if ms > now_ms}
-        for partition in asking.partitions:
+        for partition, end in zip(asking.partitions, asking.ends, strict=True):
             log_id = partition.log_id
-            if self._delete(partition, asking.lowest.get(log_id), asking.workflows.get(log_id)):
+            if self._on_answer(partition, Hold(asking.lowest.get(log_id), end)):
                 self._held_until_ms[log_id] = now_ms + HELD_MS
 
     def _warn(self, error: AegisError) -> None:
@@ -163,7 +164,7 @@ class HoldChecker:
             return
         if self._warn_ms is not None:
             log.warning(
-                "Retention deletes nothing by age, because a partition of %s does not say what its"
+                "Nothing is deleted or compacted, because a partition of %s does not say what its"
                 " queues still need. `aegis explain topic %s` says why. %s",
                 SUBSCRIPTIONS_TOPIC,
                 SUBSCRIPTIONS_TOPIC,

@@ -12,8 +12,8 @@ frame begins the next segment. The cluster's own logs are cut to their snapshots
 An imported topic follows its source's start. For one period after its cutover, records go by their
 timestamps instead, as far as all imported groups had read them.
 
-Queues with `keep_unfinished` hold back the deletion by age, and workflows also that by size; see
-`holds`.
+Nothing is deleted that a queue still needs; see `holds`. If that reaches the limit of size, the
+partition refuses new messages instead.
 
 A tiered topic also deletes the segments below its local start; see `tiering`.
 
@@ -27,14 +27,13 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.broker.maintenance import compaction, scavenging
-from aegis_cluster.broker.maintenance.holds import HoldChecker
+from aegis_cluster.broker.maintenance.holds import Hold, HoldChecker
 from aegis_cluster.broker.replica.check_rotation import StaggeredCheck
-from aegis_cluster.broker.replica.expiry import wanted_start
+from aegis_cluster.broker.replica.expiry import bytes_from, total_bytes, wanted_start
 from aegis_cluster.errors import AegisError, Corruption, OffsetOutOfRange, PeerViolation, Refused
 from aegis_cluster.ids import METADATA_LOG, RecordOffset
 from aegis_cluster.wire import kafka_configs
@@ -79,7 +78,9 @@ class Retention:
         """The logs whose snapshots may need more than the reserve has for them."""
         self._overdue: list[Partition] | None = None
         """At a stop, the replicas that still have something to delete."""
-        self._holds = HoldChecker(env, self._delete_aged)
+        self._holds = HoldChecker(env, self._delete_unneeded)
+        self._held_and_large: set[LogId] = set()
+        """The logs of queues that have reached their limit of size, for the next check."""
         env.registry.register(
             jobs=[(EVERY_MS, self.tick)],
             overdue=self._delete_overdue,
@@ -92,13 +93,16 @@ class Retention:
         if is_full and self._env.now_ms >= self._snapshot_at_ms:
             self._snapshot_tables()
         changed = self._follower.take(self._env.metadata.changed_logs)
-        urgent = set(changed or ())
+        urgent = {*(changed or ()), *self._held_and_large}
+        self._held_and_large.clear()
         for partition in self._rotation.due(everyone=changed is None or is_full, also=urgent):
             if 16 * partition.snapshot.size_bytes > self._env.store.limits.reserve_bytes:
                 self._large.add(partition.log_id)
-            has_changed = changed is None or partition.log_id in urgent
+            has_changed = changed is None or partition.log_id in changed
             if not (has_changed or partition.leads or len(partition.log.segments) > 1):
                 continue  # a follower with nothing to delete
+            if has_changed:
+                self._holds.hurry(partition)
             self._check(partition)
         self._holds.ask()
         self._reserve_space()
@@ -182,6 +186,8 @@ class Retention:
             _set_rolls(partition, settings)
             if partition.is_ready_leader and settings.deletes and not settings.is_importing:
                 self._decide(partition, settings)
+            else:
+                partition.admission.full_at = None
         if len(partition.log.segments) > 1:
             self._delete_segments(partition, partition.log_start_offset)
             self._delete_uploaded(partition)
@@ -193,46 +199,48 @@ class Retention:
     def _decide(self, partition: Partition, settings: TopicSettings) -> None:
         if settings.drops_remote_records:
             self._set_start(partition, partition.local_start_offset)
+        is_large = _is_large(partition, settings)
+        if not is_large:
+            partition.admission.full_at = None
         if settings.retention_ms is None and settings.retention_bytes is None:
             return
         start = wanted_start(partition, settings)
-        if start > partition.log_start_offset and self._holds.is_needed:
-            if self._holds.holds_by_size:
-                self._holds.add(partition)
-                return
-            by_size = wanted_start(partition, replace(settings, retention_ms=None))
-            if start > by_size:
-                self._holds.add(partition)
-            start = by_size
-        self._set_start(partition, start)
+        if self._holds.is_needed and (is_large or start > partition.log_start_offset):
+            self._holds.add(partition)
+        else:
+            self._set_start(partition, start)
 
-    def _delete_aged(
-        self, partition: Partition, needed: int | None, by_workflow: int | None
-    ) -> bool:
-        """Delete old records below the offset that queues need. Returns whether others remain."""
+    def _delete_unneeded(self, partition: Partition, hold: Hold) -> bool:
+        """Delete old records below the offset that queues need, and refuse new ones while the
+        others reach the limit of size. Returns whether the next question can wait."""
         topic = self._env.topic_of(partition.log_id)
         is_usable = (
             self._env.has(partition) and partition.is_ready_leader and partition.integrity.is_usable
         )
         if topic is None or not (is_usable and topic.settings.deletes):
             return False
+        limit = topic.settings.retention_bytes
+        needed = hold.needed
         try:
             start = wanted_start(partition, topic.settings)
-            by_size = wanted_start(partition, replace(topic.settings, retention_ms=None))
+            is_full = limit and needed is not None and bytes_from(partition, needed) >= limit
         except Corruption as error:
             partition.integrity.record_corruption(error)
             return False
-        if needed is not None:
-            needed = max(needed, by_size if by_workflow is None else min(by_size, by_workflow))
+        partition.admission.full_at = limit if is_full else None
+        is_urgent = needed is not None and _is_large(partition, topic.settings)
+        if is_urgent:
+            self._held_and_large.add(partition.log_id)
         if needed is None or needed >= start:
+            is_idle = start <= partition.log_start_offset
             self._set_start(partition, start)
-            return False
+            return is_idle and not is_urgent
         if topic.settings.kind != "topic":  # the events of one append stay together
             firsts = [segment.header.before.offset for segment in partition.log.segments]
             firsts += [stored.begin.offset for stored in partition.state.remote.objects]
             needed = max((first for first in firsts if first <= needed), default=0)
         self._set_start(partition, RecordOffset(needed))
-        return True
+        return not is_urgent
 
     def _cut_to_snapshot(self, partition: Partition) -> None:
         """Delete what the snapshot covers, so that the cluster's own logs stay short."""
@@ -300,6 +308,11 @@ class Retention:
         store = self._env.store
         has_space = store.space.free_bytes > PINNED_RESERVES * store.limits.reserve_bytes
         return self._env.is_pinned and has_space and not store.space.is_full
+
+
+def _is_large(partition: Partition, settings: TopicSettings) -> bool:
+    limit = settings.retention_bytes
+    return limit is not None and total_bytes(partition) >= limit
 
 
 def _drop_below(partition: Partition, start: RecordOffset) -> None:

@@ -23,6 +23,7 @@ from aegis_cluster.broker.records.fencing import check_partition_count
 from aegis_cluster.broker.records.importing import check_not_importing
 from aegis_cluster.broker.records.repeats import confirm_repeat
 from aegis_cluster.broker.records.write_order import KEPT_MS, OrderedWrite, WriteOrder
+from aegis_cluster.broker.replica.admission import topic_full_error
 from aegis_cluster.errors import (
     AegisError,
     InvalidTopic,
@@ -207,7 +208,7 @@ class Produce:
         call.any_sequence = request.any_sequence is True
         call.joins = request.joins
         call.take_later = self._take_later
-        call.check_new = partial(self._check_hashing, request.batches)
+        call.check_new = partial(self._check_new, request.batches)
         unfenced = _unfenced_kind(request)
         for slot, item in enumerate(request.batches):
             try:
@@ -253,7 +254,10 @@ class Produce:
         except AegisError as error:
             call.refuse(slot, error)
 
-    def _check_hashing(self, items: list[messages.Batch], slot: int, partition: Partition) -> None:
+    def _check_new(self, items: list[messages.Batch], slot: int, partition: Partition) -> None:
+        full_at = partition.admission.full_at
+        if full_at is not None and full_at == self._settings(partition).retention_bytes:
+            raise topic_full_error(partition.name.topic)
         if hashed_by := items[slot].hashed_by:
             check_partition_count(partition, self._env.topic_of(partition.log_id), hashed_by)
 

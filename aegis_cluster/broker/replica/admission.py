@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.errors import (
     DiskFull,
     Throttled,
+    TopicFull,
 )
 from aegis_cluster.ids import (
     METADATA_LOG,
@@ -32,6 +33,8 @@ class DiskSpaceGuard:
     def __init__(self, name: TopicPartition, log_id: LogId, store: ShardStore) -> None:
         self.others_are_full = False
         """Whether the followers with space on their disks make no majority; see `disks`."""
+        self.full_at: int | None = None
+        """The limit of size that the unfinished work of queues has reached; see `retention`."""
         self._name = name
         self._log_id = log_id
         self._is_internal = is_internal_topic(name.topic)
@@ -73,3 +76,12 @@ class DiskSpaceGuard:
                 f"Too many replicas of {self._name} have a full disk; nothing was written. It goes"
                 " on automatically when there is room."
             )
+
+
+def topic_full_error(topic: str) -> TopicFull:
+    return TopicFull(
+        f"Topic {topic} is full of unfinished work, so the message was not stored. Let its workers"
+        " catch up, resolve failed tasks, or raise its retention_bytes; `aegis queue list` shows"
+        " what waits.",
+        topic=topic,
+    )

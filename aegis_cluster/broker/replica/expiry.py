@@ -64,6 +64,16 @@ def total_bytes(partition: Partition) -> int:
     return remote.size + backlog_bytes(partition) if remote.objects else partition.log.size
 
 
+def bytes_from(partition: Partition, offset: int) -> int:
+    """Return about the size of the records from an offset on. Raises `Corruption`."""
+    objects = partition.state.remote.objects
+    if offset >= partition.high_watermark:
+        return 0
+    if objects and offset < objects[-1].end.offset:
+        return sum(it.size for it in objects if it.end.offset > offset) + backlog_bytes(partition)
+    return partition.log.size_from(partition.log.index_of_offset(RecordOffset(offset)))
+
+
 def _offset_of_time(partition: Partition, time_ms: int) -> RecordOffset | None:
     for stored in partition.state.remote.objects:
         if stored.max_time >= time_ms:

@@ -15,7 +15,9 @@ from __future__ import annotations
 
 from collections.abc import MutableSequence
 from enum import IntEnum
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
+
+import msgspec
 
 from aegis_cluster import versions
 from aegis_cluster.ids import LogId, ProducerId
@@ -415,6 +417,7 @@ class TaskChanges(Command, frozen=True, tag="record"):
     claims: replace these entries; see `tasks.claims`.
     cancelled: the tasks that may never begin.
     workflows, mail: replace these, or remove them if they are empty; see `workflows.table`.
+    succeeded: the messages whose handlers have returned.
     """
 
     key: Key
@@ -424,26 +427,47 @@ class TaskChanges(Command, frozen=True, tag="record"):
     purge: Purge | None = None
     workflows: tuple[tuple[str, bytes], ...] = ()
     mail: tuple[tuple[int, bytes], ...] = ()
+    succeeded: tuple[OffsetRun, ...] = ()
 
     def stored_fields(self) -> tuple[Any, ...]:
+        if self.succeeded:
+            return msgspec.structs.astuple(self)
         added = (self.workflows, self.mail) if self.workflows or self.mail else ()
         purge = (self.purge,) if self.purge or added else ()
         return self.key, self.rows, self.claims, self.cancelled, *purge, *added
+
+
+class InheritedFailure(NamedTuple):
+    """A parked message of the queue that another one continues.
+
+    key: see `DeliveredRange`.
+    """
+
+    log: LogId
+    offset: int
+    deliveries: int
+    reason: str
+    key: int | None
 
 
 class InheritFromQueue(Command, frozen=True, tag="succession"):
     """Note what a renamed queue (the successor) inherits; see `tasks.succession`.
 
     handler: that of the queue's workers.
+    queue: the one that has finished them; "" once the table waits for a new queue of any name.
     finished: what the queue has settled, if it has been deleted or succeeded.
     continues: these runs add to those of the last command.
+    parked: those of `finished` that have failed.
     """
+
+    omits_empty_end: ClassVar[bool] = True
 
     key: Key
     handler: str
     queue: str
     finished: tuple[OffsetRun, ...] = ()
     continues: bool = False
+    parked: tuple[InheritedFailure, ...] = ()
 
 
 class Flushed(Command, frozen=True, tag="filed"):

@@ -25,7 +25,9 @@ from aegis_cluster.broker.subscriptions.commands import (
     Define,
     DeliveredRange,
     Drop,
+    InheritFromQueue,
     Key,
+    MarkLettersResolved,
     OffsetRun,
     Park,
     RecordDelivery,
@@ -115,12 +117,20 @@ class SubscriptionCoordinator(LiveSubscriptions):
         live.answer(exchange, _opened(live.state, live.state.periods), is_proposer=False)
 
     def create(
-        self, exchange: Exchange, command: Create, *, given: bool, definition: str = ""
+        self,
+        exchange: Exchange,
+        command: Create,
+        *,
+        given: bool,
+        definition: str = "",
+        resumes: bool = False,
     ) -> None:
         """Create a subscription unless it exists. Replies `OpenReply`.
 
         given: an existing one must have the same rules, or the request is refused with
             `ConfigError`.
+        resumes: leave out what a deleted subscription of this name had finished. One that runs the
+            topic's tasks always does.
         """
         live = self.find(command.key)
         left = self.state_machine.table.left.get(command.key)
@@ -132,9 +142,15 @@ class SubscriptionCoordinator(LiveSubscriptions):
             self._check_settled(command.key)
             command = self._with_all_logs(command)
             live = self._load_live(created(command))
-            past = periods.at_creation(command, left, self.partition.time.now())
+            resumed = _resumed(live, left if resumes else None)
+            now_ms = self.partition.time.now()
+            past = periods.at_creation(command, left, now_ms, is_resumed=bool(resumed))
             defined = self._defined(live.state, command.rules, definition)
-            live.append([command, *filter(None, [past]), *defined])
+            live.append([command, *filter(None, [past]), *defined, *resumed])
+            if live.manager is not None and live.manager.table.inherited:
+                live.inherit_finished(live.manager)
+            elif resumed:
+                self.restart_dispatch(live)
             self._note_new(live)
         elif given and live.state.rules._replace(paused=command.rules.paused) != command.rules:
             self.refuse_on_commit(live.index, exchange, _other_rules(live.state, command.rules))
@@ -189,7 +205,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
             live.append(defined)
         elif before != rules:  # programs send their rules at every start
             live.append([Configure(key, rules), *defined])
-            if before._replace(paused=rules.paused, keep_unfinished=rules.keep_unfinished) == rules:
+            if before._replace(paused=rules.paused) == rules:
                 live.delivery_epoch = (
                     self._next_delivery_epoch()
                 )  # so that consumers give back what they have read ahead
@@ -214,7 +230,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
             self.refuse_on_commit(live.index, exchange, _in_use(live))
             return
         if live.manager is not None:
-            self.note_finished(live.manager, [])
+            self.note_finished(live.manager, None)
         keeps_other_logs = request.keeps_other_logs is True
         command = Reset(key, request.token, pairs(request.starts), keeps_other_logs)
         past = periods.at_reset(live.state, command, self.partition.time.now())
@@ -235,13 +251,15 @@ class SubscriptionCoordinator(LiveSubscriptions):
 
     def _drop(self, live: LiveSubscription) -> None:
         key = live.state.key
+        if live.manager is not None and live.manager.table.inherited:
+            live.inherit_finished(live.manager)
         with self._restarting_tasks(key):
-            live.append([Drop(key), *filter(None, [periods.at_deletion(live.state)])])
+            live.append([Drop(key), periods.at_deletion(live.state)])
             self.live.pop(key)
             self._ending[key] = live.index
         if live.manager is not None and not self.is_orphan(live.state):
             with suppress(Refused):  # a full disk must not prevent the deletion
-                self.note_finished(live.manager, live.state.settled_runs())
+                self.note_finished(live.manager, live.state)
         for consumer in live.consumers.values():
             if consumer.exchange is not None:
                 self.refuse_on_commit(live.index, consumer.exchange, _not_found(key))
@@ -432,6 +450,17 @@ def _opened(state: Subscription, past: tuple[messages.Period, ...] = ()) -> mess
         definition=state.definition,
         former_dead_letters=state.former_dead_letters,
     ).without_defaults()
+
+
+def _resumed(
+    live: LiveSubscription, left: MarkLettersResolved | None
+) -> list[InheritFromQueue | Settle]:
+    """Return the commands by which a new queue goes on where a deleted one has stopped."""
+    key = live.state.key
+    if live.manager is not None and (table := live.manager.table).finished:
+        return [InheritFromQueue(key, table.handler, "", continues=True)]
+    done = tuple(run for run in periods.finished_in(left) if run.log in live.state.progress)
+    return [Settle(key, done=done)] if done else []
 
 
 def _restored_progress(

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
+from aegis_cluster import versions
 from aegis_cluster.basics.deadlines import Deadlines
 from aegis_cluster.broker.command_log import Coordinator
 from aegis_cluster.broker.subscriptions import key_ids
@@ -34,6 +35,9 @@ from aegis_cluster.broker.subscriptions.commands import (
     RecordDelivery,
     RecordFailure,
     RecordStarts,
+    RedeliverDeadLetters,
+    Reopened,
+    Replay,
     Reset,
     SetMessageKeys,
     Settle,
@@ -45,6 +49,7 @@ from aegis_cluster.broker.subscriptions.commands import (
 )
 from aegis_cluster.broker.subscriptions.consumers import Consumers, QueueConsumer
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
+from aegis_cluster.broker.subscriptions.holds import FullLogs
 from aegis_cluster.broker.subscriptions.readers import Batches, PartitionReaders, WaitingReport
 from aegis_cluster.broker.subscriptions.scan import runs_below
 from aegis_cluster.broker.subscriptions.settling import add_runs, settle
@@ -62,7 +67,7 @@ from aegis_cluster.broker.subscriptions.workflows import suspending
 from aegis_cluster.broker.subscriptions.workflows.agenda import TimerClock
 from aegis_cluster.errors import AegisError, NotReady, Refused
 from aegis_cluster.ids import NO_INDEX, LogId, LogIndex, ProducerId
-from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX
+from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX, TASK_KEPT_MS_MAX
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages import subscriptions as messages
 from aegis_cluster.wire.messages.base import EmptyReply
@@ -198,12 +203,21 @@ class LiveSubscription:
             self.append([command])
         self.key_ids_max = 2 * len(ids)
 
-    def _inherit_finished(self, manager: TaskManager) -> None:
+    def inherit_finished(self, manager: TaskManager) -> None:
         """Settle what the queue had finished under its old name. Raises `Refused`."""
         table = manager.table
         done = succession.runs_in(table.inherited)
         cleared = InheritFromQueue(manager.key, table.handler, self.state.key.name)
-        self.append([Settle(self.state.key, done=tuple(done)), cleared])
+        key = self.state.key
+        pages = list(succession.in_pages(table.parked)) if done else []
+        settled: list[SubscriptionCommand] = [Settle(key, done=tuple(done))]
+        for page in pages:
+            reopened = tuple(Reopened(it.log, it.offset, it.deliveries, it.key) for it in page)
+            parked = tuple(Park(it.log, it.offset, it.reason) for it in page)
+            again = RedeliverDeadLetters(key, self.log_ms, (), reopened)
+            self.append([*settled, again, Settle(key, parked=parked)])
+            settled = []
+        self.append([*settled, cleared])
         if done:
             self.coordinator.restart_dispatch(self)
 
@@ -231,7 +245,7 @@ class LiveSubscription:
     def poll(self, exchange: Exchange, poll: messages.PollSubscription) -> None:
         """Answer a poll once there are messages or changes, or after half of its time."""
         if self.manager is not None and self.manager.table.inherited:
-            self._inherit_finished(self.manager)
+            self.inherit_finished(self.manager)
         consumer = self.heard(poll, exchange.client.key)
         consumer.refuse_poll(NotReady(OUTDATED))
         if poll.number == consumer.poll.number and consumer.last is not None:
@@ -278,7 +292,7 @@ class LiveSubscription:
             self._renew_names(exchange, request, lookup)
             return
         if self.manager is not None and self.manager.table.finished:
-            self._inherit_finished(self.manager)
+            self.inherit_finished(self.manager)
         if request.lost and (gone := self.dispatcher.give_up_delayed(log, request.end)):
             done: list[OffsetRun] = []
             add_runs(done, log, gone)
@@ -304,7 +318,7 @@ class LiveSubscription:
             for offset, name in request.names:
                 lock = self.dispatcher.locks.get(log, offset)
                 if lock is not None and lock.dead_letter:
-                    machine.keep_failed_name((log, offset), name, self.deliveries.failure_kept_ms)
+                    machine.keep_failed_name((log, offset), name, TASK_KEPT_MS_MAX)
                 elif lock is not None:
                     machine.renew_name((log, offset), name)
             self.coordinator.apply_effects(self.manager, machine.effects)
@@ -714,6 +728,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         self._ending: dict[Key, LogIndex] = {}
         """Discarded subscriptions, with the index to apply before they can be loaded again."""
         self.timer_clock = TimerClock(partition.time)
+        self.full_logs = FullLogs()
         self.managers = {
             key: self._manage(task_table.copy(), is_written=True)
             for key, task_table in self.state_machine.table.task_tables.items()
@@ -789,6 +804,8 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         commands: those of the queue that belong into the same frame.
         """
         table = manager.table
+        if effects.succeeded and not self._stores_endings:
+            effects.succeeded = []
         changes = table.changes_for(effects, manager.log_ms)
         if effects.schedules:
             rows = [(0, table.topic.encode(), schedule, ()) for schedule in effects.schedules]
@@ -823,13 +840,44 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
                 self.restart_dispatch(live)
                 live.serve()
 
-    def note_finished(self, manager: TaskManager, finished: Sequence[OffsetRun]) -> None:
-        """Store what a successor of a table's queue need not run again. Raises `Refused`."""
+    @property
+    def _stores_endings(self) -> bool:
+        return versions.supports_feature(versions.TASK_ENDINGS, self.release())
+
+    def note_finished(self, manager: TaskManager, queue: Subscription | None) -> None:
+        """Store what the successor of a queue must not run again. Raises `Refused`.
+
+        queue: None forgets that.
+        """
         table = manager.table
-        if table.handler and (finished or table.finished):
-            key = manager.key
-            for command in succession.commands_for(key, table.handler, key.name, finished):
-                self.append_for(manager, [command])
+        key = manager.key
+        if queue is None and not table.finished:
+            return
+        finished = [] if queue is None else queue.settled_runs()
+        parked = succession.parked_in(queue) if queue and self._stores_endings else []
+        for command in succession.commands_for(key, table.handler, key.name, finished, parked):
+            self.append_for(manager, [command])
+
+    def hand_over(self, manager: TaskManager, live: LiveSubscription) -> None:
+        """Pass on the progress and the parked tasks of a renamed queue. Raises `Refused`."""
+        if manager.table.inherited:
+            live.inherit_finished(manager)
+        self.note_finished(manager, live.state)
+        for page in succession.in_pages(manager.table.parked):
+            positions = tuple((parked.log, parked.offset) for parked in page)
+            done = tuple(OffsetRun(log, offset, offset + 1) for log, offset in positions)
+            live.append(
+                [Replay(manager.key, live.log_ms, positions), Settle(manager.key, done=done)]
+            )
+
+    def await_queue(self, manager: TaskManager) -> None:
+        """Keep the topic's tasks again if one comes after the deletion of their queue. Raises
+        `Refused`."""
+        table = manager.table
+        key = manager.key
+        has_queue = key in self.live or key in self.state_machine.table.subscriptions
+        if table.is_abandoned and not has_queue:
+            self.append_for(manager, [InheritFromQueue(key, table.handler, "", continues=True)])
 
     def _answer_for(self, manager: TaskManager, exchange: Exchange, reply: Message) -> None:
         live = self.live.get(manager.key)

@@ -11,7 +11,9 @@ has covered. The `MarkLettersResolved` command stores them, with the letters tha
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
 
 from aegis_cluster.broker.subscriptions.commands import MarkLettersResolved, OffsetRun
 from aegis_cluster.limits import SUBSCRIPTION_PERIODS_KEPT, SUBSCRIPTION_REMEMBERED_RUNS_MAX
@@ -22,18 +24,24 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Create, Reset
     from aegis_cluster.broker.subscriptions.subscription import Subscription
 
+FINISHED: Final = "finished"
+"""In place of a token, marks the runs that a deleted subscription had finished."""
+
 
 def at_creation(
-    command: Create, left: MarkLettersResolved | None, now_ms: int
+    command: Create, left: MarkLettersResolved | None, now_ms: int, *, is_resumed: bool = False
 ) -> MarkLettersResolved | None:
     """Decide what a new subscription remembers.
 
     left: what the last subscription of this name has left behind.
+    is_resumed: it leaves out what that one had finished, and so the messages of its dead letters.
     """
     if left is None and not command.rules.dead_letter:
         return None
     left = left or MarkLettersResolved(command.key, ())
-    return MarkLettersResolved(command.key, _with_new(left.periods, command, now_ms), left.replayed)
+    earlier = [period for period in left.periods if period.token != FINISHED]
+    command = replace(command, starts=()) if is_resumed else command
+    return MarkLettersResolved(command.key, _with_new(earlier, command, now_ms), left.replayed)
 
 
 def at_reset(state: Subscription, command: Reset, now_ms: int) -> MarkLettersResolved | None:
@@ -44,14 +52,21 @@ def at_reset(state: Subscription, command: Reset, now_ms: int) -> MarkLettersRes
     return MarkLettersResolved(state.key, _with_new(_ended(state, logs), command, now_ms))
 
 
-def at_deletion(state: Subscription) -> MarkLettersResolved | None:
-    if not (state.periods or state.taken_back or state.rules.dead_letter):
-        return None
+def at_deletion(state: Subscription) -> MarkLettersResolved:
     runs = [
         OffsetRun(log, *span) for log, spans in sorted(state.taken_back.items()) for span in spans
     ]
     replayed = tuple(runs[:SUBSCRIPTION_REMEMBERED_RUNS_MAX])
-    return MarkLettersResolved(state.key, _ended(state, state.progress), replayed)
+    finished = Period(FINISHED, 0, tuple(state.settled_runs()[:SUBSCRIPTION_REMEMBERED_RUNS_MAX]))
+    # It comes first, since a node of release 0.7 keeps it, and later periods make letters obsolete.
+    ended = (finished, *_ended(state, state.progress))
+    return MarkLettersResolved(state.key, ended, replayed)
+
+
+def finished_in(left: MarkLettersResolved | None) -> list[OffsetRun]:
+    """Return what a deleted subscription had finished."""
+    periods = () if left is None else left.periods
+    return [OffsetRun(*run) for it in periods if it.token == FINISHED for run in it.runs]
 
 
 def _ended(state: Subscription, logs: Container[int]) -> tuple[Period, ...]:

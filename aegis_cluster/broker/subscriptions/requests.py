@@ -141,7 +141,13 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                 coordinator.open_existing(exchange, key)
             case "have", messages.StoredQueueSettings():
                 command = Create(key, request.token, rules, pairs(request.starts))
-                coordinator.create(exchange, command, given=request.given, definition=definition)
+                coordinator.create(
+                    exchange,
+                    command,
+                    given=request.given,
+                    definition=definition,
+                    resumes=request.resumes is True,
+                )
             case "update", messages.StoredQueueSettings():
                 changes = {n: value for n, value in rules._asdict().items() if request.sets(n)}
                 present = coordinator.known(key).state.rules
@@ -351,7 +357,11 @@ def _holds(
 ) -> subscription_admin.RetentionHolds:
     table = coordinator.state_machine.table
     queues = filterfalse(coordinator.is_orphan, table.subscriptions.values())
-    return holds_of(queues, request.logs, table.task_tables)
+    tasks = (
+        it for it in table.task_tables.values() if not coordinator.is_deleted(it.ownership.log)
+    )
+    coordinator.full_logs.note(request.logs, coordinator.now_ms)
+    return holds_of(queues, tasks, request.logs)
 
 
 def _messages_in(report: messages.ReportMessages | messages.Offer) -> int:

@@ -131,7 +131,7 @@ class LongDelays:
 
 
 def _needs_tracking(live: LiveSubscription) -> bool:
-    return live.manager is not None or live.state.rules.keep_unfinished
+    return live.manager is not None or live.state.keeps_unfinished
 
 
 def spill(

@@ -23,7 +23,7 @@ from aegis_cluster.monitoring.explain.findings import seconds
 from aegis_cluster.monitoring.health import consumers_in, given_up
 from aegis_cluster.monitoring.model import KINDS, ConsumerSummary
 from aegis_cluster.monitoring.replication import is_led_elsewhere
-from aegis_cluster.monitoring.states import expiry_in_words, summary_of
+from aegis_cluster.monitoring.states import old_work_in_words, summary_of
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -152,8 +152,8 @@ def _show(
             say(f"{queue.name} has {running:,} running, {parked:,} parked and {known} dead.")
     for queue in [consumer for consumer in consumers if consumer.needs_attention][:explained_max]:
         why = f"It {what}." if (what := given_up(queue)) else queue.why
-        if expiry := expiry_in_words(queue.tasks):
-            why += f" It {expiry}."
+        if old_work := old_work_in_words(queue.tasks):
+            why += f" It {old_work}."
         error = (
             f" Last error: {str(queue.last_error).removesuffix('.')}." if queue.last_error else ""
         )

@@ -124,11 +124,6 @@ async def describe(engine: StreamingEngine, topic: str, name: str) -> Output:
 @click.option(
     "--result-ttl", callback=as_seconds, metavar="DURATION", help="How long results are kept."
 )
-@click.option(
-    "--keep-unfinished/--no-keep-unfinished",
-    default=None,
-    help="Retention by age spares unfinished and failed messages.",
-)
 @yes_option
 @cluster_command()
 async def update(
@@ -225,7 +220,7 @@ async def purge(
         delayed = "" if keep_delayed else ", and its delayed ones"
         confirm(f"Drop about {waiting} of the queue {name} of {topic}{delayed}?")
     count, obstacle = await purge_queue(
-        handle.calls, lambda: engine.deadline(None), with_delayed=not keep_delayed
+        engine.session, handle.calls, lambda: engine.deadline(None), with_delayed=not keep_delayed
     )
     if obstacle:
         raise CommandFailed(f"Only {pluralize(count, 'message')} could be purged. {obstacle}")
@@ -371,8 +366,6 @@ def _show(state: SubscriptionDescription) -> None:
         say(f"Limits: {', '.join(limits)}.")
     if state.has_tasks:
         say(f"It keeps the states of tasks, and their results for {config.result_ttl or '0s'}.")
-    if config.keep_unfinished:
-        say("Retention by age spares its unfinished and failed messages.")
     say(*(declined_in_words(why, count) for why, count in state.declined.items()))
     if state.lost:
         say(f"Lost to retention: {pluralize(state.lost, 'message')}, {state.skipped:,} skipped.")
@@ -395,7 +388,6 @@ def _as_json(state: SubscriptionDescription) -> dict[str, Any]:
         "strategy": str(config.strategy),
         "ordered": config.ordered,
         **{name: getattr(config, name) for name in (*LIMIT_OPTIONS, "result_ttl")},
-        "keep_unfinished": config.keep_unfinished,
         "paused": state.paused,
         "has_tasks": state.has_tasks,
         "postponed": state.postponed,

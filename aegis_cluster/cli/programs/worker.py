@@ -34,7 +34,11 @@ class WorkerProgram(Program):
         self._blocking: sync.StreamingEngine | None = None
 
     def load(self) -> None:
+        from aegis_cluster.background.parts import is_task_function
+
         self._loaded = load_variable(self.name, example="app:jobs")
+        if is_task_function(self._loaded):
+            raise click.BadParameter(f"{self.name} is one task; name its TaskQueue instead")
         if not callable(self._loaded):
             self._parts_in(self._loaded)
 

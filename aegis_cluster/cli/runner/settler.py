@@ -15,18 +15,16 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
-from aegis_cluster.client.subscriptions.delays import check_delay
 from aegis_cluster.client.subscriptions.failures import class_of, in_one_line
 from aegis_cluster.client.subscriptions.job_outcomes import log_failure
 from aegis_cluster.client.subscriptions.job_terms import retry_delay_s
-from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.runner import TimeLimitExceeded
 from aegis_cluster.client.subscriptions.settling import (
     EXTEND,
     SettleDecision,
     settle_without_consumer,
 )
-from aegis_cluster.errors import AegisError, ConfigError
+from aegis_cluster.errors import AegisError
 from aegis_cluster.monitoring.explain.findings import join_names
 from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
@@ -101,14 +99,7 @@ class ParentAcknowledger:
         if not job.is_cancelled:  # its coordinator ignores the failure
             log_failure(job, count, queue, why)
         calls = await self._calls(queue)
-        deadline = calls.cluster.now() + FAIL_S
-        await calls.cluster.topic(queue.topic, deadline)
         delay_ms = round(retry_delay_s(queue.retries, count, queue.max_deliveries) * 1000)
-        try:
-            reader = RecordReader(calls.cluster, queue.topic)
-            await check_delay(calls, reader, [job.lock], delay_ms, deadline)
-        except ConfigError as refusal:  # the topic does not keep the message for so long
-            delay_ms = round(refusal.details.get("at_most", 0) * 1000 / 2)
         failure = SettleDecision("nack", delay_ms, why, trace, error_class=class_of(late))
         await settle_without_consumer(calls, queue.token, failure, [job.lock], FAIL_S)
 

@@ -39,7 +39,7 @@ POLL_SECONDS: Final = 0.5
     "since",
     callback=parse_since,
     metavar="POSITION",
-    help=f"{SINCE_HELP}  [default: latest]",
+    help=f"{SINCE_HELP}  [default: latest; earliest with --group]",
 )
 @click.option(
     "--group",
@@ -96,7 +96,7 @@ async def consume(
         )
         return
     render: Callable[[ReceivedMessage], str | tuple[str, ...]] = as_json if is_json else as_fields
-    start = start or Offset.LATEST
+    start = start or (Offset.EARLIEST if group else Offset.LATEST)
     config = SubscribeConfig(
         start=start if partition is None else Offset.LATEST,
         group_id=group,

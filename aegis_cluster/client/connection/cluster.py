@@ -155,6 +155,8 @@ class ClusterClient:
         self._renew_at = self._loop.time() + RENEW_S
         self.queue_consumers = 0
         """The open consumers of queues, each of which keeps requests waiting at the nodes."""
+        self.held_topics: dict[object, Callable[[str], bool]] = {}
+        """For each subscriber that looks up its start, a test for the topics whose writes wait."""
         self._heard_at = 0.0
         """The time at which a node has last named the others."""
         self._nodes_timer: asyncio.TimerHandle | None = None
@@ -619,6 +621,10 @@ class ClusterClient:
             name, partitions, replicas, list(settings), token, boundaries or UNSET
         )
         return (await self.ask_controller(request, deadline)).index
+
+    def is_held(self, topic: str) -> bool:
+        """Whether writes to a topic wait until a new subscriber has found its end."""
+        return any(reads(topic) for reads in self.held_topics.values())
 
     async def alter_topic(
         self,

@@ -22,6 +22,8 @@ RETRY_BACKOFF: Final = Backoff(0.02, 0.5, factor=1.5)
 """The pauses between the attempts of one request."""
 RETRY_HELD: Final = Backoff(0.003, 0.05, factor=1.5)
 """The pauses while a transaction holds an event stream, which usually takes a few milliseconds."""
+HELD_S: Final = 0.001
+"""The pause of a write while a new subscriber of its engine looks up the end of the topic."""
 RESTART_BACKOFF: Final = Backoff(0.5, 0.5)
 """The pause before work begins again whose request has failed until its deadline."""
 

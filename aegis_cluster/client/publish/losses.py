@@ -12,6 +12,7 @@ import math
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.client.publish.outcome import UnconfirmedCounter
 from aegis_cluster.errors import OutcomeUnknown
 from aegis_cluster.host import process_end, system
 
@@ -44,7 +45,9 @@ class LossLog:
         self._timer: asyncio.TimerHandle | None = None
         self._warned_at = -math.inf
         self._lost.on_loss = self._warn_soon
+        self._unseen = UnconfirmedCounter()
         if not is_awaited:
+            self._lost.unseen = self._unseen
             _SENDING.add(self)
             process_end.watch(self)
 
@@ -73,6 +76,15 @@ class LossLog:
                 first if count else OutcomeUnknown(why),
             )
 
+    def take_unseen(self) -> BaseException | None:
+        """Return the first error whose sender has not got it, for a call that raises it."""
+        count, first = self._unseen.take()
+        if first is None or not count:
+            return None
+        if count > 1:
+            first.add_note(f"{count:,} messages that were sent are not known to be stored.")
+        return first
+
     def close(self) -> None:
         """Log the last losses of a producer that is closed."""
         _SENDING.discard(self)
@@ -88,6 +100,8 @@ class LossLog:
             with suppress(RuntimeError):  # the event loop has changed them, in another thread
                 unfinished = self._accumulator.unfinished
                 break
+        if unfinished:
+            self._unseen.add(unfinished, OutcomeUnknown(why))
         self.warn(unfinished, why)
 
     def hurry(self) -> Future[None] | None:

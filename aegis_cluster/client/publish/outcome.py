@@ -7,7 +7,7 @@ delays a single message noticeably.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -51,19 +51,27 @@ class UnconfirmedCounter:
     first: the error of the first of these messages.
     on_loss: called when messages are added.
     taken: the number of calls of `take`.
+    unseen: the same count for `close`, which a warning in the log does not reset.
     """
 
     count: int = 0
     first: BaseException | None = None
     on_loss: Callable[[], None] | None = None
     taken: int = 0
+    unseen: UnconfirmedCounter | None = None
 
     def add(self, count: int, why: BaseException) -> None:
         """Add messages. A negative count removes messages whose sender has now got the error."""
         self.first = self.first if self.count else why
         self.count = max(0, self.count + count)
+        if count > 0 and self.unseen is not None:
+            self.unseen.add(count, why)
         if count > 0 and self.on_loss is not None:
             self.on_loss()
+
+    @property
+    def counters(self) -> list[UnconfirmedCounter]:
+        return [self] if self.unseen is None else [self, self.unseen]
 
     def take(self) -> tuple[int, BaseException | None]:
         """Return the count and the first error, and begin to count again."""
@@ -82,8 +90,9 @@ class BatchOutcome:
     def __init__(self, loop: asyncio.AbstractEventLoop, lost: UnconfirmedCounter) -> None:
         self._loop = loop
         self._lost = lost
-        self._counted_after = 0
-        """`lost.taken` when the messages were counted as lost."""
+        self._counted_after: Sequence[int] = ()
+        """The `taken` of each counter when the messages were counted as lost."""
+        self._unseen = 0
         self._outcome: BatchLocation | BaseException | None = None
         self._waiters: list[tuple[asyncio.Future[BatchLocation], int]] = []
 
@@ -111,7 +120,8 @@ class BatchOutcome:
         """
         self._outcome = outcome
         if isinstance(outcome, BaseException):
-            self._counted_after = self._lost.taken
+            self._counted_after = [counter.taken for counter in self._lost.counters]
+            self._unseen = count
             self._lost.add(count, outcome)
         for waiter, its_count in self._waiters:
             if not waiter.done():
@@ -127,7 +137,10 @@ class BatchOutcome:
         if isinstance(outcome, BatchLocation):
             waiter.set_result(outcome)
         else:
-            if self._counted_after == self._lost.taken:  # or the count is that of other messages
-                self._lost.add(-count, outcome)
+            seen = min(count, self._unseen)
+            self._unseen -= seen
+            for counter, taken in zip(self._lost.counters, self._counted_after, strict=True):
+                if counter.taken == taken:  # or its count is that of other messages
+                    counter.add(-seen, outcome)
             waiter.set_exception(outcome)
             waiter.exception()  # so that asyncio does not log it if nobody awaits this

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
-from contextlib import closing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypedDict
 
@@ -37,7 +36,7 @@ from aegis_cluster.client.publish.losses import LossLog
 from aegis_cluster.client.publish.many import PublishManyCall
 from aegis_cluster.client.publish.pending import Pending as Pending  # noqa: TC001 - found here too
 from aegis_cluster.client.publish.posting import LoopPostMixin
-from aegis_cluster.client.session import close_timeout_s
+from aegis_cluster.client.session import close_timeout_s, postponing_unsent
 from aegis_cluster.errors import ConfigError, Misuse, OutcomeUnknown
 from aegis_cluster.limits import (
     BATCH_BYTES_MAX,
@@ -97,7 +96,7 @@ class ProducerConfig(Options):
     - `"none"`: when it has been written to the connection. Only `flush` and `close` wait for
       replies, and receipts have offset -1. The message is lost if the leader rejects it, for
       example because the topic was deleted, or if no leader accepts it by its deadline; `close`
-      logs the number of these. It is lost without any notice if the leader dies before it has
+      raises that error. It is lost without any notice if the leader dies before it has
       written and replicated the message.
 
     With `"leader"` and `"none"` producers are not idempotent: a message whose reply was lost is
@@ -189,6 +188,7 @@ class Producer(LoopPostMixin):
         self._transactional = transactional
         self._session = engine
         engine.producers.add(self)
+        engine.has_transactions |= transactional is not None
         self._options = options
         self._request_timeout = arguments.seconds(request_timeout)
         self._accumulator: Accumulator | None = None
@@ -219,7 +219,9 @@ class Producer(LoopPostMixin):
             kind = type(failure)
             raise
         finally:
-            await self.close(timeout=close_timeout_s(kind))
+            with postponing_unsent(kind is not None):
+                await self.close(timeout=close_timeout_s(kind))
+            self._session.unsent.pop(self, None)  # the block's exception stands for it
 
     @copies_message
     async def send(
@@ -321,17 +323,20 @@ class Producer(LoopPostMixin):
         if failure is not None:
             assert self._losses is not None
             self._losses.warn()
+            self._losses.take_unseen()
             raise failure
 
     async def close(self, *, timeout: Timeout = None) -> None:
         """Accept no more messages, and wait until every message is stored or has failed.
 
         timeout: the time after which messages in flight are given up; default: the producer's
-            `request_timeout`. The call raises no error for messages that are not stored: awaiting
-            their `Pending` does, and a warning in the log has the number of the others.
+            `request_timeout`.
+
+        Raises the first failure that neither a `Pending` nor `flush` has raised.
         """
         wait_s = self._request_timeout if timeout is None else arguments.seconds(timeout)
         await self._close(wait_s, outwaits_quota=timeout is None)
+        self._session.raise_unsent([self])
 
     async def _close(self, wait_s: float, *, outwaits_quota: bool) -> None:
         until = asyncio.get_running_loop().time() + max(0.0, wait_s)
@@ -344,14 +349,21 @@ class Producer(LoopPostMixin):
         finally:
             self._session.producers.discard(self)
             if self._accumulator is not None and self._losses is not None:
-                with closing(self._losses):
+                try:
                     await self._accumulator.close()
+                finally:
+                    self._close_losses(self._losses)
+
+    def _close_losses(self, losses: LossLog) -> None:
+        losses.close()
+        if (error := losses.take_unseen()) is not None:
+            self._session.unsent.setdefault(self, error)
 
     def _abandon(self) -> None:
         """Log the number of unsent messages, because the event loop has ended."""
         if self._losses is not None and not self._closed:
             self._losses.abandon("The event loop has ended, and the producer was not closed.")
-            self._losses.close()
+            self._close_losses(self._losses)
         self._closed = True
 
     # ---- for the engine
@@ -411,3 +423,9 @@ class Producer(LoopPostMixin):
             self._accumulator = Accumulator(self._cluster, self._options)
             self._losses = LossLog(self._accumulator, is_awaited=self._is_awaited)
         return self._accumulator
+
+
+async def close_dropped(producer: Producer) -> None:
+    """Close a producer that the program has dropped. The engine's `close` raises its failure."""
+    with postponing_unsent():
+        await producer.close()

@@ -29,6 +29,7 @@ from aegis_cluster.basics.concurrency.backoff import Backoff, requested_delay_s
 from aegis_cluster.basics.concurrency.tasks import DeadlineTimer, Tasks
 from aegis_cluster.basics.concurrency.waiting import locked_by_deadline
 from aegis_cluster.client.connection.failures import is_transient
+from aegis_cluster.client.connection.retries import HELD_S
 from aegis_cluster.client.publish.batches import PartitionBuffer
 from aegis_cluster.client.publish.buffer import Buffer
 from aegis_cluster.client.publish.compressor import Compressor
@@ -314,6 +315,7 @@ class Sender:
         if self._has_outdated:
             self._rehash_outdated()
         by_shard: dict[ShardAddress, list[PartitionBuffer]] = {}
+        pause = EXPIRY_STEP_S
         for target in list(self.busy.values()):
             if target.open is not None and target.open.deadline <= now:
                 target.close_batch()  # its deadline has passed, so `expire` ends it
@@ -324,6 +326,8 @@ class Sender:
             elif self.cluster.failure is not None:  # no retry can succeed
                 target.close_batch()
                 target.queue.end_waiting(self.cluster.failure)
+            elif self.cluster.held_topics and self.cluster.is_held(target.info.name):
+                pause = HELD_S
             elif not target.is_joined:
                 self.tasks.once("join", self._join)
             elif target.queue.needs_producer_id:
@@ -337,7 +341,6 @@ class Sender:
                 by_shard.setdefault(address, []).append(target)
         if now >= self._give_up_at:
             self._give_up_attempts(now)
-        pause = EXPIRY_STEP_S
         for address, targets in by_shard.items():
             pause = min(pause, self._pump_shard(address, targets, now))
         return pause

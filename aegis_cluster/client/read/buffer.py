@@ -395,10 +395,26 @@ class ReadBuffer:
     def take_back(self) -> None:
         """Deliver again what the program has not finished, because it reads on."""
         self.end_run()
-        if items := self.delivery.take_back():
+        if items := self.to_repeat():
             for partition, offsets in reversed(offsets_of(items).items()):
                 self._deliver_again(partition, offsets)
         self._taken = {}
+
+    def to_repeat(self) -> Sequence[ReceivedMessage | MessageBatch | Place]:
+        """End the last read, and return its unfinished items. In a group, these include the work
+        that an error has ended, unless the program has acknowledged it."""
+        delivery = self.delivery
+        membership = self.membership
+        is_kept = membership is not None and membership.keeps_positions and not self.claims
+        if membership is None or not (is_kept and delivery.has_failed):
+            return delivery.take_back()
+        progress = membership.positions.current
+        # A program that has settled the failed message knows that the earlier ones are done.
+        is_open = any(
+            partition in progress and progress[partition].unfinished(offsets)
+            for partition, offsets in offsets_of(delivery.failed()).items()
+        )
+        return delivery.take_back(repeats_failed=is_open)
 
     def _deliver_again(self, partition: TopicPartition, offsets: Sequence[int]) -> None:
         if self.membership is not None:
@@ -517,16 +533,3 @@ class ReadBuffer:
         for partition in [partition for partition, until in self.delayed.items() if until <= now]:
             del self.delayed[partition]
             self._continue(partition)
-
-
-def failed_position(
-    buffer: ReadBuffer, membership: Membership
-) -> tuple[TopicPartition, int] | None:
-    """Return the position at which a caught error has ended the program's loop, unless the program
-    has acknowledged that message or given it back."""
-    buffer.end_run()
-    for partition, offsets in offsets_of(buffer.delivery.skipped()).items():
-        handled = membership.positions.current.get(partition)
-        if handled is not None and (unfinished := handled.unfinished(offsets)):
-            return partition, unfinished[0]
-    return None

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import shlex
 import sys
 import uuid
 from collections.abc import (
@@ -29,10 +28,10 @@ from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.connection.failures import is_transient
 from aegis_cluster.client.connection.retries import RESTART_BACKOFF
 from aegis_cluster.client.delivery import AsyncLoopIterator
-from aegis_cluster.client.message import Offset, now_ms
+from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read import forgotten
 from aegis_cluster.client.read.bad_records import BadRecords, SendDeadLetter
-from aegis_cluster.client.read.buffer import MessageRun, ReadBuffer, failed_position
+from aegis_cluster.client.read.buffer import MessageRun, ReadBuffer
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.continuity import check
 from aegis_cluster.client.read.fetcher import Fetcher
@@ -66,12 +65,6 @@ if TYPE_CHECKING:
 _CALLBACK: Final[ContextVar[object]] = ContextVar("callback")
 """Set while `on_assigned` or `on_revoked` runs, to recognise calls from these functions."""
 _SIGNALLED: Final = (KeyboardInterrupt, SystemExit)
-UNACKNOWLEDGED_S: Final = 30.0
-"""A running member that has acknowledged nothing for this time has probably not meant to."""
-_OBJECTS_ARE_MANUAL: Final = (
-    " Unlike group=, a SubscribeConfig defaults to manual acknowledgement; the setting"
-    " `auto_commit = true` makes both automatic."
-)
 
 log = logging.getLogger(__name__)
 
@@ -114,19 +107,12 @@ class TopicConsumer:
         self._starting = asyncio.Lock()
         self.is_closed = False
         self.acks_on_next_read = False
-        self.is_start_chosen = False
-        """Whether the program has named its `start`, and so knows what a new group skips."""
-        self._subscribed_ms: int | None = now_ms()
-        """When `subscribe` was called; None once the program has entered the `async with` block."""
         self.may_stay: Callable[[], bool] = lambda: True
         """Called before each heartbeat; if it returns False, the member leaves its group."""
-        self._unacknowledged_since: float | None = None
         self._polled: list[MessageBatch] = []
         """The last result of `poll_batch`, if there is one."""
         self._callback: object = None
         """Identifies the running call of `on_assigned` or `on_revoked`."""
-        self._has_warned = False
-        """Whether the log already has a warning that the group's position does not move."""
         self._warning = RepeatedWarning(log)
         group = f" in group {config.group_id}" if config.group_id else ""
         self.failure = FirstError(self.label + group, log, session.failures)
@@ -155,7 +141,6 @@ class TopicConsumer:
         return self.topics.only
 
     async def enter(self) -> None:
-        self._subscribed_ms = None
         try:
             await self.start()
         except BaseException:
@@ -194,8 +179,13 @@ class TopicConsumer:
             self.failure.dismiss()
             self.delivery.fail()
         self.delivery.close()
-        if is_well and not self.is_closed:
-            self._end_cleanly()
+        try:
+            if is_well and not self.is_closed:
+                self._end_cleanly()
+        finally:
+            await self._release(has_begun=has_begun)
+
+    async def _release(self, *, has_begun: bool) -> None:
         self.is_closed = True
         self.session.users.discard(self)
         if self._member is not None:
@@ -247,21 +237,7 @@ class TopicConsumer:
             await asyncio.sleep(0)  # raises a cancellation that is still pending
         if not self.is_closed:
             self.transactional.note_interruption()
-            if self.delivery.has_failed:
-                self._warn_of_failed_loop()
             self.buffer.take_back()
-
-    def _warn_of_failed_loop(self) -> None:
-        if self.membership is None or not self.acks_on_next_read or self.transactional.is_on:
-            return
-        if skipped := failed_position(self.buffer, self.membership):
-            partition, offset = skipped
-            self._warning.warn(
-                "skipped",
-                f"An exception has ended the loop at {partition}@{offset}, and the program reads"
-                " on, which acknowledges that message or batch. To get it again, call nack() on"
-                " the message, or catch the exception outside the subscriber's `with` block.",
-            )
 
     async def poll(self, source: Redelivery, limit: int, timeout: Timeout) -> list[ReceivedMessage]:
         def take() -> list[Any]:
@@ -464,10 +440,8 @@ class TopicConsumer:
         is_in_callback = self._callback is not None and _CALLBACK.get(None) is self._callback
         if not is_in_callback:
             self._all_done(self.membership)  # a callback may run while a handler works
-        self._warn_of_missing_acks()
         if self.config.ack_mode is AckMode.NONE and not self.buffer.claims:
-            self._warn("commit() does nothing with AckMode.NONE, which stores no positions.")
-            return
+            raise Misuse('Cannot commit: a group with ack_mode="none" stores no positions.')
         await self.membership.commits.commit(self.session.deadline(timeout, self.timeout))
         if not is_in_callback:  # there, an error would end the membership
             self.membership.check_nothing_lost()
@@ -484,7 +458,7 @@ class TopicConsumer:
             if self.transactional.is_on:
                 self.buffer.last_caller = caller()
                 if self.transactional.is_overdue(self._now()):
-                    self._warn_of_missing_transactions()
+                    self._check_transactions()
                 if self.transactional.must_rewind:
                     await self.transactional.go_back(membership, self._now() + self.timeout)
             if self.acks_on_next_read:
@@ -527,9 +501,22 @@ class TopicConsumer:
         if membership is None or not membership.positions.has_in_hand:
             return
         if self.transactional.is_on:
-            self._warn_of_missing_transactions()
+            self._check_transactions()
         elif self._is_reader_done():
             self._all_done(membership)
+
+    def _check_transactions(self) -> None:
+        """Raise `Misuse` if no transaction commits the positions, because the program would then
+        repeat its work at every start. One that has had nothing to write yet is in order."""
+        transactional = self.transactional
+        is_waiting = self.session.has_transactions and not transactional.has_seen_transaction
+        if transactional.is_unused and not is_waiting and not self.delivery.unfinished():
+            raise Misuse(
+                f'With "exactly_once", only a transaction commits the positions of group'
+                f" {self.config.group_id}, and none has done so. Its messages would come again at"
+                " each start. Call tx.send_offsets(subscriber) in producer.transaction(), or leave"
+                " out delivery_mode."
+            )
 
     def _is_reader_done(self) -> bool:
         """Whether no other task still handles messages: the caller has read them, or a task that
@@ -552,47 +539,6 @@ class TopicConsumer:
         closer = caller()
         is_cancelled = isinstance(closer, asyncio.Task) and closer.cancelling() > 0
         return reader.result() is None or not is_cancelled
-
-    def _warn_of_missing_transactions(self) -> None:
-        """Log a warning if no transaction commits the positions, because the program then gets the
-        same messages after every start."""
-        if self.transactional.is_unused and not self.delivery.unfinished():
-            self._warn(
-                'With "exactly_once", only a transaction commits positions, and none has done so'
-                " here. These messages are delivered again at each start. Call"
-                " tx.send_offsets(subscriber) in producer.transaction(), or leave out"
-                " delivery_mode."
-            )
-
-    def _warn_of_missing_acks(self) -> None:
-        """Log a warning if the program never calls `ack()`, because it then gets the same messages
-        after every start."""
-        count = 0 if self.membership is None else self.membership.positions.unacknowledged
-        if count:
-            what = "1 message was" if count == 1 else f"{count} messages were"
-            is_default = self.config.ack_mode is None
-            is_surprising = is_default and self.session.settings.consumer.auto_commit is None
-            self._warn(
-                f"{what} delivered here and none was acknowledged, so they will be"
-                " delivered again. Call ack() on each message, or use ack_mode=AckMode.AUTO."
-                + (_OBJECTS_ARE_MANUAL if is_surprising else "")
-            )
-
-    def _warn_of_skipped(self, topic: str, count: int) -> None:
-        if not self.is_start_chosen:
-            group = self.config.group_id or ""
-            log.warning(
-                "Group %s starts at the end of %s, and skips up to %s. To read them, stop it and"
-                " run `aegis group reset %s --topic %s --to earliest`. Give new groups"
-                ' start="earliest", or "latest" to skip without this warning.',
-                *(group, topic, "1 message" if count == 1 else f"{count:,} messages"),
-                *(shlex.quote(group), topic),
-            )
-
-    def _warn(self, what: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning("Group %s: %s", self.config.group_id, what)
 
     # ---- starting
 
@@ -617,7 +563,6 @@ class TopicConsumer:
                     raise
 
     async def _follow(self) -> None:
-        started_ms = now_ms()
         cluster = self.session.cluster
         deadline = cluster.deadline(self.timeout)
         if len(self.topics.names) > 1:
@@ -642,9 +587,6 @@ class TopicConsumer:
         fetcher.on_crash = self.failure.report
         self.topics.watch(fetcher)
         self.has_runs = self.filter is None
-        skips_by_default = self.config.start == Offset.LATEST and not self.is_start_chosen
-        if skips_by_default and self._subscribed_ms is not None:
-            await self.topics.warn_of_missed(self._subscribed_ms, started_ms)
 
     def _progress(self) -> forgotten.Progress:
         """Return the count of waits and the positions, by which an unused subscriber is found."""
@@ -656,7 +598,7 @@ class TopicConsumer:
         """Become a member of the group, which assigns the partitions."""
         config = self.config
         defaults = self.session.settings.consumer
-        ack_mode = config.ack_mode or (AckMode.AUTO if defaults.auto_commit else AckMode.MANUAL)
+        ack_mode = config.ack_mode or AckMode.AUTO
         self.acks_on_next_read = ack_mode is AckMode.AUTO and not self.transactional.is_on
         self.has_runs = self.acks_on_next_read and not self.buffer.claims and self.filter is None
         self.buffer.fetcher = Fetcher(
@@ -674,7 +616,8 @@ class TopicConsumer:
                 session_timeout_ms=config.session_timeout_ms(defaults.session_timeout_ms),
                 next_log=next_log,
             ),
-            start=config.start,
+            start=config.first,
+            latest=self.topics.latest.of,
             keeps_positions=ack_mode is not AckMode.NONE or self.transactional.is_on,
             in_transactions=self.transactional.is_on,
             timeout=self.timeout,
@@ -682,20 +625,9 @@ class TopicConsumer:
             on_assigned=self._call_assigned,
             on_revoked=self._call_revoked,
             on_failure=self.failure.report,
-            on_skipped=self._warn_of_skipped,
-            may_stay=self._before_heartbeat,
+            may_stay=lambda: self.may_stay(),
         )
         await membership.join(deadline)
-
-    def _before_heartbeat(self) -> bool:
-        """Look at the program's progress, in the background thread. Returns `may_stay()`."""
-        is_default = self.config.ack_mode is None and not self._has_warned
-        if is_default and self.membership is not None and self.membership.positions.unacknowledged:
-            if self._unacknowledged_since is None:
-                self._unacknowledged_since = self._now()
-            elif self._now() - self._unacknowledged_since >= UNACKNOWLEDGED_S:
-                self._warn_of_missing_acks()
-        return self.may_stay()
 
     async def _call_assigned(self, partitions: list[TopicPartition]) -> None:
         self.buffer.coming = frozenset(partitions)
@@ -705,7 +637,6 @@ class TopicConsumer:
             self.buffer.coming = frozenset()
 
     async def _call_revoked(self, partitions: list[TopicPartition]) -> None:
-        self._warn_of_missing_acks()
         await self._call(self.on_revoked, partitions)
 
     async def _call(

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
+import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -85,6 +85,7 @@ class Membership:
         background: BackgroundThread,
         config: MemberConfig,
         start: Offset,
+        latest: Callable[[TopicInfo, float], Awaitable[dict[int, int]]] | None = None,
         keeps_positions: bool,
         in_transactions: bool = False,
         timeout: float,
@@ -92,22 +93,21 @@ class Membership:
         on_assigned: Callback,
         on_revoked: Callback,
         on_failure: Callable[[AegisError], None] = lambda _: None,
-        on_skipped: Callable[[str, int], None] = lambda _topic, _count: None,
         may_stay: Callable[[], bool] = lambda: True,
     ) -> None:
         """Prepare to `join`.
 
+        latest: finds the start `LATEST` for the first assignment, by a deadline.
         on_failure: gets an error that ends the membership, unless `join` raises it.
-        on_skipped: gets a topic in which the group starts at the end, and the offsets before that.
         may_stay: called before each heartbeat; if it returns False, the member leaves.
         """
-        self._on_skipped = on_skipped
         self._on_failure = on_failure
         self._on_assigned = on_assigned
         self._on_revoked = on_revoked
         self._cluster = cluster
         self._config = config
         self._start = start
+        self._latest = latest
         self.keeps_positions = keeps_positions
         self._in_transactions = in_transactions
         self._timeout = timeout
@@ -337,8 +337,11 @@ class Membership:
         positions = {partition: at.offset for partition, at in stored.items() if at.offset >= 0}
         committed = dict(positions)
         later = {partition for partition, at in stored.items() if at.offset == FROM_BEGINNING}
+        if self._start != Offset.EARLIEST:
+            later |= await self._added_since_commit(set(new) - set(positions), deadline)
         positions |= await self._starts_of(set(new) - set(positions) - later, self._start, deadline)
         positions |= await self._starts_of(later, Offset.EARLIEST, deadline)
+        self._latest = None
         for partition, offset in positions.items():
             self.positions.add(partition, offset)
             self._revoked.discard(partition)
@@ -396,13 +399,33 @@ class Membership:
         now = () if info is None else info.partitions[partition.partition : partition.partition + 1]
         return [described.log_id for described in now] == [self.positions.logs[partition]]
 
+    async def _added_since_commit(
+        self, partitions: set[TopicPartition], deadline: float
+    ) -> set[TopicPartition]:
+        """Return those of the partitions that are newer than the group's offsets. The coordinator
+        does not know that of a group that was imported, or that Kafka's clients have used."""
+        topics = self._cluster.metadata.topics
+        growths = {p.topic: topics[p.topic].growth for p in partitions if p.topic in topics}
+        if not any(growth.boundaries for growth in growths.values()):
+            return set()
+        offsets: dict[str, dict[int, int]] = {topic: {} for topic in growths}
+        for known, at in (await positions_of(self._cluster, self.group, None, deadline)).items():
+            if known.topic in offsets and at.offset >= 0:
+                offsets[known.topic][known.partition] = at.offset
+        firsts = {topic: growths[topic].first_added_after(offsets[topic]) for topic in growths}
+        return {p for p in partitions if p.partition >= (firsts.get(p.topic) or math.inf)}
+
     async def _starts_of(
         self, partitions: set[TopicPartition], start: Offset, deadline: float
     ) -> dict[TopicPartition, int]:
         """The first offset to read in partitions without a position of the group."""
-        starts = {}
-        skipped: Counter[str] = Counter()
+        starts: dict[TopicPartition, int] = {}
         numbers = numbers_by_topic(partitions)
+        if start == Offset.LATEST and self._latest is not None:
+            for topic in numbers:
+                found = await self._latest(await self._cluster.topic(topic, deadline), deadline)
+                starts |= {p: found[p.partition] for p in partitions if p.topic == topic}
+            return starts
 
         def ask(topic: str) -> Awaitable[dict[int, FoundOffsets]]:
             return offsets_at(
@@ -416,10 +439,6 @@ class Membership:
             starts[partition] = offset_in(offsets, start, offsets.last_stable_offset)
             if starts[partition] > offsets.high_watermark:
                 self.positions.sought[partition] = starts[partition]
-            if start == Offset.LATEST and self.keeps_positions:
-                skipped[partition.topic] += starts[partition] - offsets.log_start
-        for topic, count in (+skipped).items():
-            self._on_skipped(topic, count)
         return starts
 
 

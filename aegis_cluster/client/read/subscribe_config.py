@@ -68,9 +68,8 @@ class AckMode(StrEnum):
     NONE: never. No positions are stored.
 
     Messages that a loop over the list of `poll` has not reached are delivered again. After Ctrl-C,
-    SIGTERM or a cancellation, so is all that the last read has returned, even if the program
-    catches the exception and reads on. A program that catches an ordinary error and reads on skips
-    the failed message.
+    SIGTERM, a cancellation or an error that ends the loop, so is all that the last read has
+    returned, even if the program catches the exception and reads on. `ack()` skips a message.
 
     Whole batches (`batches`, `poll_batch`) have no `ack()`, so MANUAL treats them as AUTO does.
     """
@@ -86,9 +85,10 @@ class SubscribeConfig(Options):
 
     group_id: share the partitions with all members of this group, and store positions in it.
     start: `Offset.EARLIEST`, `Offset.LATEST`, `Offset.at(n)` or `Offset.at_time(t)`, in every
-        partition; a group uses it only in partitions where it has no position yet.
+        partition; a group uses it only in partitions where it has no position yet. `LATEST` is the
+        moment of `subscribe`. None: `EARLIEST` in a group that stores positions, else `LATEST`.
     delivery_mode: see `DeliveryMode`.
-    ack_mode: see `AckMode`; None: MANUAL, or AUTO if the settings have `auto_commit = true`.
+    ack_mode: see `AckMode`; None: AUTO. An object for an at-least-once group has to name it.
     isolation: `"read_committed"` returns the messages of a transaction once it is committed; an
         open transaction delays all later messages of its partitions. `"read_uncommitted"` returns
         all messages at once, including aborted ones.
@@ -108,7 +108,7 @@ class SubscribeConfig(Options):
     """
 
     group_id: str | None = option(text(GROUP_NAME_CHARS_MAX))
-    start: Offset = option(OFFSET, Offset.LATEST)
+    start: Offset | None = option(OFFSET)
     delivery_mode: DeliveryMode = option(member(DeliveryMode), DeliveryMode.AT_LEAST_ONCE)
     ack_mode: AckMode | None = option(member(AckMode))
     isolation: str = option(one_of("read_committed", "read_uncommitted"), "read_committed")
@@ -126,7 +126,7 @@ class SubscribeConfig(Options):
         def __init__(
             self,
             group_id: str | None = None,
-            start: StartAt = ...,
+            start: StartAt | None = None,
             delivery_mode: DeliveryMode | DeliveryWord = ...,
             ack_mode: AckMode | AckWord | None = None,
             isolation: str = ...,
@@ -155,6 +155,27 @@ class SubscribeConfig(Options):
                         f"{key} only applies to consumer groups. Set group_id too.", key=key
                     )
 
+    def require_ack_mode(self) -> None:
+        """Refuse an object that meant manual acknowledgement in release 0.7. Its program would lose
+        messages with the automatic kind. It is for this package."""
+        is_decisive = self.group_id and self.delivery_mode is DeliveryMode.AT_LEAST_ONCE
+        if is_decisive and self.ack_mode is None:
+            raise ConfigError(
+                f"The SubscribeConfig of group {self.group_id} does not say when a message is"
+                ' handled. Add ack_mode="manual" if the program calls ack(), and otherwise'
+                ' ack_mode="auto".',
+                key="ack_mode",
+            )
+
+    @property
+    def first(self) -> Offset:
+        """The `start`, or its default."""
+        if self.start is not None:
+            return self.start
+        is_transactional = self.delivery_mode is DeliveryMode.EXACTLY_ONCE
+        stores_positions = self.ack_mode is not AckMode.NONE or is_transactional
+        return Offset.EARLIEST if self.group_id and stores_positions else Offset.LATEST
+
     @property
     def sees(self) -> Isolation:
         """The isolation level for requests."""
@@ -170,7 +191,7 @@ class SubscribeOptions(TypedDict, total=False):
     """Keywords of `engine.subscribe`; each as in `SubscribeConfig`."""
 
     group_id: str | None
-    start: StartAt
+    start: StartAt | None
     delivery_mode: DeliveryMode | DeliveryWord
     ack_mode: AckMode | AckWord | None
     isolation: Literal["read_committed", "read_uncommitted"]

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.changes import ChangeCursor
@@ -17,7 +18,7 @@ from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently, repo
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.client.message import Offset, offset_in
 from aegis_cluster.client.read.fetcher import Fetcher
-from aegis_cluster.client.read.late_start import topic_written_between
+from aegis_cluster.client.read.latest import LatestOffsets
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import AegisError, Misuse, TopicNotFound
 from aegis_cluster.ids import is_chaos_topic, is_internal_topic
@@ -64,11 +65,27 @@ class TopicWatch:
         """The matching topics that ACLs leave out."""
         self._stopped_at: dict[str, tuple[int | None, dict[int, int]]] = {}
         """The identity and the positions of those that were read before."""
+        self.latest = LatestOffsets(session, timeout, partial(self.offset_of, Offset.LATEST))
+        if config.first == Offset.LATEST:
+            self.latest.look_up(self._existing, self._includes)
+
+    def _includes(self, name: str) -> bool:
+        return name in self.names or any(fnmatchcase(name, it) for it in self._patterns)
+
+    async def _existing(self, deadline: float) -> list[TopicInfo]:
+        cluster = self._session.cluster
+        if self._patterns:
+            await cluster.refresh(None, deadline)
+        else:
+            await cluster.look_up(self.names, deadline)
+        known = cluster.metadata.topics
+        named = {name: known[name] for name in self.names if name in known}
+        return list((named | self._matching()).values())
 
     async def open(self, named: dict[str, TopicInfo], deadline: float) -> Fetcher:
         """A fetcher at the start of these topics, and of those that match a pattern."""
         cluster = self._session.cluster
-        start = self._config.start
+        start = self._config.first
         if self._patterns:
             await cluster.refresh(None, deadline)
         infos = (named | self._matching()).values()
@@ -97,18 +114,8 @@ class TopicWatch:
             if fetcher is not None:
                 report_failure_of(looking, fetcher.broke_down)
 
-    async def warn_of_missed(self, since_ms: int, until_ms: int) -> None:
-        """Warn of messages between the call of `subscribe` and the read that has started it."""
-        topics = [*self.names, *self._matching()]
-        if topic := await topic_written_between(self._session.cluster, topics, since_ms, until_ms):
-            log.warning(
-                "The subscriber of %s starts only at its first read, and skips the messages since"
-                " the call of subscribe(). Enter its `with` block before they are published, or"
-                ' pass start="earliest".',
-                topic,
-            )
-
     async def close(self) -> None:
+        await self.latest.early.close()
         await self._tasks.close()
 
     def offset_of(self, start: Offset, offsets: FoundOffsets) -> int:
@@ -144,6 +151,8 @@ class TopicWatch:
     async def _positions_of(
         self, info: TopicInfo, start: Offset, deadline: float
     ) -> dict[int, int]:
+        if start == Offset.LATEST:
+            return await self.latest.of(info, deadline)
         by_number = await list_offsets(
             self._session.cluster, info.name, deadline, time_ms=start.time_ms
         )

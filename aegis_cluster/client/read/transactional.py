@@ -44,6 +44,8 @@ class TransactionalPositions:
         committed."""
         self.limits: dict[int, int] = {}
         """For a reader of one topic that holds messages back, their first offsets by partition."""
+        self.has_seen_transaction = False
+        """Whether the engine has begun a transaction while messages were in hand."""
         self._buffer = buffer
         self._committer: Committer | None = None
         """The producer whose transactions commit our positions; None: not known yet."""
@@ -80,6 +82,8 @@ class TransactionalPositions:
         """Note that a new transaction has none of the results of interrupted work."""
         self.note_interruption()
         self._has_partial_results = False
+        if self.is_on and self.is_unused and (membership := self._buffer.membership) is not None:
+            self.has_seen_transaction |= membership.positions.has_in_hand
 
     def is_committed_by(self, owner: Committer) -> None:
         """Note that this producer's transactions commit our positions. Raises `Misuse`."""

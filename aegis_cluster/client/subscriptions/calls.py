@@ -70,6 +70,8 @@ class SubscriptionCalls:
         """The first fields of every request."""
         self.handler = ""
         """Names the handler that this consumer runs, if it is a worker."""
+        self.is_observer = False
+        """Whether this consumer leaves the topic's tasks to another queue."""
 
     @cached_property
     def client(self) -> str:
@@ -147,6 +149,8 @@ class SubscriptionCalls:
         rules: QueueSettings | None = None,
         starts: tuple[StartOffset, ...] = (),
         definition: str = "",
+        *,
+        resumes: bool = False,
     ) -> OpenReply:
         """Get the subscription.
 
@@ -156,7 +160,7 @@ class SubscriptionCalls:
         token = uuid.uuid4().hex if mode == "have" else ""
         request = OpenSubscription(*self.key, mode, token, rules, starts, given=False)
         if definition:
-            request = replace(request, changed=(), definition=definition)
+            request = replace(request, changed=(), definition=definition, resumes=resumes)
         return await self.ask(request, deadline)
 
     async def update(

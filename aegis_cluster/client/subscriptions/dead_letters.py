@@ -137,7 +137,8 @@ def _letter(session: SubscriptionSession, original: PendingLetter, info: TopicIn
     if record is None:
         row: Row = (0, None, None, [*where, (letter_headers.LOST, b"1")])
         return _Letter(original, row, lock.offset % count)
-    if (task := TaskRun.of(session.calls.topic, lock.log, record)) is not None:
+    topic = session.calls.cluster.metadata.topic(session.calls.topic)
+    if (task := TaskRun.of(topic, lock.log, record)) is not None:
         where.append((letter_headers.TASK, task.id.encode()))
         if session.has_tasks:
             header = task.header.without_expiry().encode()

@@ -21,7 +21,6 @@ from aegis_cluster.client.plans import short_id
 from aegis_cluster.client.subscriptions.descriptions import (
     RULE_OF,
     PersistentConfig,
-    binding,
     config_from,
     differing,
 )
@@ -43,6 +42,8 @@ class QueueDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
     handler: see `name_of_handler`.
     functions: the signatures of a `TaskQueue`.
     selection: the messages that its consumers take, if they acknowledge all others unseen.
+    created_ms: when the queue was created; 0 before release 0.8.
+    is_observer: it leaves the topic's tasks to another queue.
     """
 
     options: dict[str, Any] = {}
@@ -50,6 +51,8 @@ class QueueDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
     payload_type: str = ""
     functions: dict[str, str] | None = None
     selection: str = ""
+    created_ms: int = 0
+    is_observer: bool = False
 
     @classmethod
     def of(cls, opened: OpenReply) -> QueueDefinition:
@@ -100,7 +103,8 @@ class OptionChanges(NamedTuple):
 class DeclaredQueue:
     """A queue as a program declares it.
 
-    named: the options that were given.
+    named: the options that were given; all of them for an object (`is_object`).
+    is_function: the handler is a function without state, so it does the same in any queue.
     """
 
     topic: str
@@ -111,20 +115,31 @@ class DeclaredQueue:
     payload_type: str = ""
     functions: Mapping[str, str] | None = None
     selection: Selection | None = None
+    is_function: bool = False
+    is_object: bool = False
 
     @property
     def stored_options(self) -> list[str]:
-        return [name for name in binding(self.config, self.named) if name in RULE_OF]
+        return [name for name in self.named if name in RULE_OF]
 
     def definition(self, before: QueueDefinition) -> QueueDefinition:
         """Return the definition to store. It keeps what only other programs declare."""
         rules = self.config.rules
         options = {name: _comparable(rules, name) for name in self.stored_options}
+        if self.handler or "observer" in self.named:
+            before = replace(before, is_observer=self.config.observer)
         if not self.handler:
             selection = self.selection.text if self.selection else before.selection
             return replace(before, options=before.options | options, selection=selection)
         functions = None if self.functions is None else dict(self.functions)
-        return QueueDefinition(before.options | options, self.handler, self.payload_type, functions)
+        return replace(
+            before,
+            options=before.options | options,
+            handler=self.handler,
+            payload_type=self.payload_type,
+            functions=functions,
+            selection="",
+        )
 
     def compare(self, stored: QueueSettings, before: QueueDefinition) -> OptionChanges:
         rules = self.config.rules
@@ -135,14 +150,17 @@ class DeclaredQueue:
             if before.options.get(name) == _comparable(rules, name)
         }
         changed = {name: text for name, text in others.items() if name not in overridden}
-        if self.config.on_mismatch == "update":
+        # An object does not show which of its defaults the program means.
+        chosen = differing(PersistentConfig().rules, self.config, changed)
+        reset = {name: text for name, text in changed.items() if name not in chosen}
+        if not (self.is_object and reset):
             return OptionChanges(changed, overridden, self._left_behind(stored, before), None)
         error = ConfigError(
-            f"{self.mismatch_in_words(changed)} Leave them out to take it as it is, or change them"
-            ' with `aegis queue update` or on_mismatch="update".',
-            key=RULE_OF.get(next(iter(changed), "")),
+            f"{self.mismatch_in_words(reset)} A PersistentConfig would reset them to their"
+            " defaults. Give keywords instead, which change only the options that they name.",
+            key=RULE_OF[next(iter(reset))],
         )
-        return OptionChanges(changed, overridden, [], error if changed else None)
+        return OptionChanges(changed, overridden, [], error)
 
     def selection_refusal(self, before: QueueDefinition) -> str:
         """Return why a changed selection is refused; empty if it is the same, or accepted."""

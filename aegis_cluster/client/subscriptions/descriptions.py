@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, Literal, TypedDict
+from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import (
@@ -17,7 +17,6 @@ from aegis_cluster.basics.options import (
     duration,
     integer,
     member,
-    one_of,
     option,
     plain_value,
 )
@@ -25,6 +24,7 @@ from aegis_cluster.basics.quantities import RATE_ALLOWED, Rate, duration_text
 from aegis_cluster.client.connection.coordinators import ask_all
 from aegis_cluster.client.message import OFFSET, Offset, ReceivedMessage
 from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import NodeId, TopicPartition
 from aegis_cluster.limits import (
     ACK_TIMEOUT_MS_MAX,
@@ -44,10 +44,16 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 
 RATE: Final = OptionKind(RATE_ALLOWED, lambda value: str(Rate.of(value)), is_kept=True)
-IF_NEW: Final = "if_new"
-KEEPING: Final = OptionKind(
-    f'true, false or "{IF_NEW}"', lambda value: value if value == IF_NEW else BOOLEAN.parse(value)
-)
+_REMOVED_OPTIONS: Final[dict[str, tuple[tuple[object, ...], str]]] = {
+    "keep_unfinished": (
+        (True, "if_new"),
+        "a queue always keeps unfinished work. To let tasks lapse, enqueue them with expires=",
+    ),
+    "lost": (("skip",), "only a command removes a queue's messages, and the queue then goes on"),
+    "on_mismatch": (("update",), "a start always applies the options that are new in the code"),
+    "skip_cancelled": ((False,), "a further queue needs observer=True, and skips cancelled tasks"),
+}
+"""The options of release 0.7, with the values that are now the rule, and the reason."""
 
 
 class Strategy(StrEnum):
@@ -71,15 +77,11 @@ class PersistentConfig(Options):
     max_in_flight: the largest number of unsettled messages that the consumer may hold, including
         those that it has fetched ahead. It fetches about as many ahead as the application settles
         in a second.
-    lost: what to do if retention has removed messages that are not settled: `"raise"`
-        (`OffsetOutOfRange`, again and again until they are skipped) or `"skip"`, with a warning.
-    on_mismatch: what to do if the subscription exists with other options than the given ones:
-        `"raise"` (`ConfigError`) or `"update"`, which changes them. An option that an operator has
-        changed is no mismatch, and stays until the value given here changes.
-    skip_cancelled: if another queue keeps the states of the topic's tasks, ask for the state
-        of each task when it is fetched, and leave out cancelled ones.
+    observer: this queue gets the topic's tasks as plain messages, beside the queue that runs them.
+        It stores no results, and leaves out cancelled tasks.
 
-    These are stored with the subscription, and are the same for all of its consumers:
+    These are stored with the subscription, and are the same for all of its consumers. A start
+    applies those whose values in the code are new, so an operator's change outlasts restarts:
 
     ack_timeout: a message that is not settled within this time is delivered again. In a batch
         (`poll`), the time of the messages that wait in line starts again whenever one before them
@@ -98,9 +100,6 @@ class PersistentConfig(Options):
         `"100/m"`. Messages without a key count only for the whole queue.
     result_ttl: how long the results of tasks are kept; None: only who waits already gets them.
         Failures are kept until they are resolved.
-    keep_unfinished: retention by age deletes no message that is unfinished or parked, and no dead
-        letter that was neither replayed nor dismissed. `"if_new"`: true for a subscription that is
-        created now, if the cluster can store that; an existing one stays as it is.
     start: where a new subscription begins. If a partition does not have the offset, it begins at
         the nearer end.
 
@@ -114,15 +113,12 @@ class PersistentConfig(Options):
     strategy: Strategy | str = option(member(Strategy), Strategy.ROUND_ROBIN)
     ordered: bool = option(BOOLEAN, default=False)
     start: Offset = option(OFFSET, Offset.EARLIEST)
-    lost: str = option(one_of("raise", "skip"), "raise")
-    on_mismatch: str = option(one_of("raise", "update"), "raise")
     limit: int | None = option(integer(1, arguments.INTEGER_MAX))
     limit_per_key: int | None = option(integer(1, arguments.INTEGER_MAX))
     rate_limit: str | None = option(RATE)
     rate_limit_per_key: str | None = option(RATE)
     result_ttl: Seconds | None = option(duration(1, TASK_KEPT_MS_MAX), "1d")
-    keep_unfinished: bool | str = option(KEEPING, default=False)
-    skip_cancelled: bool = option(BOOLEAN, default=False)
+    observer: bool = option(BOOLEAN, default=False)
 
     @property
     def ack_timeout_ms(self) -> int:
@@ -143,7 +139,7 @@ class PersistentConfig(Options):
             self.rate_limit or "",
             self.rate_limit_per_key or "",
             plain_value(self, "result_ttl", 0),
-            self.keep_unfinished is True,
+            keep_unfinished=True,
         )
 
 
@@ -160,7 +156,6 @@ class PersistentChanges(TypedDict, total=False):
     rate_limit: str | None
     rate_limit_per_key: str | None
     result_ttl: Seconds | None
-    keep_unfinished: bool | Literal["if_new"]
 
 
 class PersistentOptions(PersistentChanges, total=False):
@@ -168,19 +163,20 @@ class PersistentOptions(PersistentChanges, total=False):
 
     max_in_flight: int
     start: StartAt
-    lost: Literal["raise", "skip"]
-    on_mismatch: Literal["raise", "update"]
-    skip_cancelled: bool
+    observer: bool
 
 
-_OPTION_RULES: Final = [name for name in QueueSettings.__struct_fields__ if name != "paused"]
+_OPTION_RULES: Final = QueueSettings.__struct_fields__[: len(PersistentChanges.__annotations__)]
 RULE_OF: Final = dict(zip(PersistentChanges.__annotations__, _OPTION_RULES, strict=True))
 """The stored options, with their names in `QueueSettings`."""
 
 
-def binding(config: PersistentConfig, names: Iterable[str]) -> list[str]:
-    """Return those of the named options that also apply to an existing subscription."""
-    return [name for name in names if name != "keep_unfinished" or config.keep_unfinished != IF_NEW]
+def without_removed(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out removed options that ask for what every queue does. Raises `ConfigError`."""
+    for name, (harmless, why) in _REMOVED_OPTIONS.items():
+        if name in options and options[name] not in harmless:
+            raise ConfigError(f"Leave out {name}={options[name]!r:.40}: {why}.", key=name)
+    return {name: value for name, value in options.items() if name not in _REMOVED_OPTIONS}
 
 
 def differing(
@@ -191,7 +187,7 @@ def differing(
     present = config_from(stored)
     return {
         name: f"{name} is {getattr(present, name)} and not {getattr(config, name)}"
-        for name in binding(config, names)
+        for name in names
         if name in RULE_OF and getattr(stored, RULE_OF[name]) != getattr(rules, RULE_OF[name])
     }
 
@@ -237,7 +233,7 @@ class SubscriptionDescription:
     unsettled: the number of messages that were delivered and are not settled. Of these, consumers
         hold `held`, `delayed` wait after a `nack`, and `to_bury` become dead letters.
     ready: the number of messages that can be delivered at once.
-    lost: the number of messages that retention has removed while they were unsettled or parked,
+    lost: the number of messages that a command has removed while they were unsettled or parked,
         since the last `reset`; `skipped` of them no longer count in `lag` or `parked`.
     limits: the names of those that hold messages back: `"unsettled"`, `"look_ahead"`, `"parked"`,
         `"consumers"`, `"paused"`, or that of an option such as `"rate_limit"`.
@@ -354,5 +350,4 @@ def config_from(rules: QueueSettings) -> PersistentConfig:
         rate_limit=rules.rate_limit or None,
         rate_limit_per_key=rules.rate_limit_per_key or None,
         result_ttl=duration_text(rules.result_ttl_ms) if rules.result_ttl_ms else None,
-        keep_unfinished=rules.keep_unfinished,
     )

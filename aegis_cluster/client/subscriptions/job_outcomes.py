@@ -16,9 +16,10 @@ from aegis_cluster.client.subscriptions.job_terms import (
     retry_delay_s,
 )
 from aegis_cluster.client.subscriptions.settling import ACK, RESULTS_BYTES, Result
+from aegis_cluster.client.subscriptions.subtasks import Deadlock
 from aegis_cluster.client.subscriptions.task_runs import counted_function
 from aegis_cluster.client.tasks.results import encode_value
-from aegis_cluster.errors import AegisError, ConfigError, LockLost
+from aegis_cluster.errors import AegisError, LockLost
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
@@ -97,7 +98,7 @@ class JobOutcomes:
 
     def acknowledge_with_result(self, job: Job) -> None:
         try:
-            result = encode_value(job.result)
+            result = encode_value(job.result, is_sealed=job.message.task.header.terms.is_sealed)
         except Exception as error:  # noqa: BLE001 - encoding may run the application's code
             # Its work is done, and must not be repeated.
             self._settling.start(self._fail(job, error, is_final=True))
@@ -132,6 +133,7 @@ class JobOutcomes:
         message = job.message
         terms = self._terms(job)
         count = message.delivery_count
+        is_final |= isinstance(error, Deadlock)
         if job.defaults is not None and job.defaults.max_deliveries:
             is_final |= count % job.defaults.max_deliveries == 0
         begin_in_users_code(error)
@@ -142,10 +144,7 @@ class JobOutcomes:
         self._engine.job_failed(str(job), error)
         delay_s = 0 if is_final else retry_delay_s(terms.retries, count, terms.max_deliveries)
         try:
-            try:
-                await message.nack(delay_s, reason=error, retry=not is_final)
-            except ConfigError as refusal:  # the topic does not keep the message for so long
-                await message.nack(refusal.details.get("at_most", 0) // 2, reason=error)
+            await message.nack(delay_s, reason=error, retry=not is_final)
         except AegisError as refusal:
             if not (job.is_settled and isinstance(refusal, LockLost)):
                 log.warning("The failure of the job %s may not be stored. %s", job, refusal)
@@ -155,8 +154,6 @@ class JobOutcomes:
     async def _postpone(self, job: Job, delay_s: float) -> None:
         try:
             await job.message.postpone(delay_s)
-        except ConfigError as refusal:  # retention would delete it meanwhile
-            await self._fail(job, refusal)
         except AegisError as refusal:
             log.warning("The job %s may come again without its delay. %s", job, refusal)
         finally:

@@ -1,6 +1,6 @@
 """Lets retention delete the records of a dead-letter topic that a queue no longer needs.
 
-A queue with `keep_unfinished` blocks retention from the first offset that was neither replayed nor
+A queue blocks retention from the first offset that was neither replayed nor
 dismissed. Its coordinator reads no records, so it cannot recognise the dead letters of other
 queues, nor those that a reset has made obsolete. One consumer finds these, and dismisses them.
 """
@@ -41,7 +41,7 @@ async def release_letters(
     released: dict[LogId, int] = {}
     searched_at = None
     topic = "".join(opened.former_dead_letters[-1:])
-    while opened.rules.keep_unfinished and (topic := opened.rules.dead_letter or topic):
+    while topic := opened.rules.dead_letter or topic:
         await asyncio.sleep(CHECK_S)
         is_readable = topic != HIDDEN_TOPIC and topic not in cluster.metadata.unreadable
         is_due = searched_at is None or cluster.now() >= searched_at + _interval_s(calls, topic)

@@ -86,7 +86,7 @@ class MessageLoader:
         make: Callable[[int, MessageLock, Record], Any],
         typed: TypedDecoder | None,
         virtual_time_ms: Callable[[int], int],
-        find_cancelled: Callable[[LogId, Sequence[Record]], Awaitable[set[int]]] | None,
+        find_cancelled: Callable[[LogId, Sequence[Record]], Awaitable[set[int] | None]] | None,
         settle_soon: Callable[[SettleDecision, Sequence[MessageLock]], None],
         lose: Callable[[Sequence[MessageLock]], None],
         decline: Callable[[MessageLock, str], None],
@@ -105,6 +105,8 @@ class MessageLoader:
         self._find_cancelled = find_cancelled
         """A function that returns the offsets to leave out, while another queue keeps the states of
         the tasks."""
+        self.observes_tasks = False
+        """Whether it has met tasks that another queue runs."""
         self._time_at = virtual_time_ms
         self._make = make
         self._typed = typed
@@ -127,12 +129,13 @@ class MessageLoader:
             records = await self.reader.read(run.log, run.first, run.end, deadline)
             if self._typed is not None:
                 await self._typed.prepare(self._calls.topic, records, deadline)
-            if has_tasks and self._opened.rules.keep_unfinished:
+            if has_tasks:
                 # Keep the IDs of tasks known that the queue has held beyond the topic's retention.
                 await renew_names(self._calls, self._key, run.log, records, deadline)
-            cancelled: set[int] = set()
+            cancelled = None
             if self._find_cancelled is not None and not has_tasks:
                 cancelled = await self._find_cancelled(run.log, records)
+                self.observes_tasks |= cancelled is not None
         except FATAL_ERRORS:
             raise
         except AegisError as error:
@@ -189,12 +192,13 @@ class MessageLoader:
         messages: Sequence[Any],
     ) -> tuple[list[MessageLock], list[Any]]:
         """Let messages know their tasks. Returns those that have not expired, with their locks."""
+        topic = self._calls.cluster.metadata.topic(self._calls.topic)
         by_offset = {record.offset: record for record in records}
         kept = []
         left = []
         expired = []
         for lock, message in zip(locks, messages, strict=True):
-            message.task = task = TaskRun.of(self._calls.topic, lock.log, by_offset[lock.offset])
+            message.task = task = TaskRun.of(topic, lock.log, by_offset[lock.offset])
             if task is not None and run.replayed:
                 task.header = task.header.without_expiry()
             if task is not None and self.has_expired(task):

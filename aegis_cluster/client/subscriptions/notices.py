@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from typing import Any, Final
+from typing import Final
 
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.connection.failures import is_transient
-from aegis_cluster.errors import AegisError, OffsetOutOfRange, Throttled
+from aegis_cluster.errors import AegisError, Throttled
 from aegis_cluster.limits import (
     SUBSCRIPTION_CONSUMERS_MAX,
     SUBSCRIPTION_LANES_MAX,
@@ -22,9 +22,6 @@ from aegis_cluster.limits import (
     SUBSCRIPTION_UNSETTLED_MAX,
 )
 from aegis_cluster.wire.messages.subscriptions import NO_RESULT
-
-LOST_AGAIN_MS: Final = 500
-"""With `lost="raise"`, the error comes again after this time. Other messages pass meanwhile."""
 
 LIMIT_OPTIONS: Final = ("limit", "limit_per_key", "rate_limit", "rate_limit_per_key")
 """The limits that a user has asked for, which are no problem."""
@@ -80,8 +77,7 @@ class ConsumerWarnings:
     wake: called when there is an error for the program.
     """
 
-    def __init__(self, topic: str, name: str, *, skip_lost: bool, wake: Callable[[], None]) -> None:
-        self.skips_lost = skip_lost
+    def __init__(self, topic: str, name: str, *, wake: Callable[[], None]) -> None:
         self._topic = topic
         self._name = name
         self._label = f"subscription {name} of {topic}"
@@ -101,22 +97,17 @@ class ConsumerWarnings:
         self._error = self._error or error
         self._wake()
 
-    def lost(self, partition: int, what: str, **details: Any) -> None:
-        """Report messages that retention has removed before they were settled."""
-        text = (
-            f"Retention has removed {what} of {self._topic}/{partition} before the subscription"
-            f" {self._name} had settled them."
+    def lost(self, partition: int, what: str) -> None:
+        """Report messages that were removed before they were settled. Retention spares them, so
+        only a command can have done that, such as a recovery."""
+        self._warning.warn(
+            "lost",
+            f"The {what} of {self._topic}/{partition} were removed before the subscription"
+            f" {self._name} had settled them. describe() counts all as `lost`.",
         )
-        if self.skips_lost:
-            self._warning.warn("lost", f"{text} They are skipped; describe() counts all as `lost`.")
-            return
-        details |= {"topic": self._topic, "partition": partition, "subscription": self._name}
-        self._raise_soon(OffsetOutOfRange(f"{text} lost='skip' skips them.", **details))
 
     def lost_parked(self, count: int) -> None:
-        """Report parked messages that retention has removed. They are settled, so this is no error
-        before they are replayed."""
-        text = f"Retention has removed {count:,} of the parked messages of the {self._label}."
+        text = f"{count:,} of the parked messages of the {self._label} were removed."
         self._warning.warn("lost parked", text)
 
     def failed(self, error: AegisError) -> None:

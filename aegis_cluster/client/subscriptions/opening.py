@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.subscriptions.definitions import QueueDefinition
-from aegis_cluster.client.subscriptions.descriptions import IF_NEW, RULE_OF
+from aegis_cluster.client.subscriptions.descriptions import RULE_OF
 from aegis_cluster.client.subscriptions.renaming import take_over
 from aegis_cluster.errors import ConfigError, Forbidden
 
@@ -32,18 +33,20 @@ async def open_queue(
     starts: where a new queue begins.
     """
     rules = declared.config.rules
-    if declared.config.keep_unfinished == IF_NEW:
-        rules.keep_unfinished = True
-    predecessor = await take_over(calls.cluster, declared, deadline)
+    succession = await take_over(calls.cluster, declared, deadline)
+    predecessor = succession.opened
+    starts = succession.starts or starts
     inherited = {} if predecessor is None else declared.inherited_from(predecessor)
-    rules = replace(rules, **inherited)
+    # After a rollback, release 0.7 compares this option too if it is given an object.
+    rules = replace(rules, **inherited, keep_unfinished=not declared.is_object)
 
     def changed_definition(before: QueueDefinition) -> str:
         after = declared.definition(before)
         return after.encode() if after.encode() != before.encode() else ""
 
-    first = changed_definition(QueueDefinition())
-    opened = await calls.open("have", deadline, rules, starts, first)
+    first = declared.definition(QueueDefinition(created_ms=now_ms())).encode()
+    resumes = bool(declared.handler) and "start" not in declared.named
+    opened = await calls.open("have", deadline, rules, starts, first, resumes=resumes)
     before = QueueDefinition.of(opened)
     changes = declared.compare(opened.rules, before)
     changed = {name: text for name, text in changes.changed.items() if name not in inherited}
@@ -52,7 +55,7 @@ async def open_queue(
     if refusal := declared.selection_refusal(before):
         raise ConfigError(refusal, key="keep")
     if changed:
-        log.warning("%s They are updated.", declared.mismatch_in_words(changed))
+        log.info("%s They are updated.", declared.mismatch_in_words(changed))
     for warning in changes.warnings:
         log.warning("Subscription %s of %s: %s", declared.name, declared.topic, warning)
     names = [RULE_OF[name] for name in changed]

@@ -1,7 +1,7 @@
-"""Renews the names of tasks that `keep_unfinished` has kept beyond their topic's retention.
+"""Renews the names of tasks that their queue has kept beyond their topic's retention.
 
 A task with a delay, a unique name or a chosen ID is found by a name, which its coordinator maps to
-an offset. The queue option `keep_unfinished` suspends retention, but a name is known only for a
+an offset. A queue suspends retention, but a name is known only for a
 fixed time after its task was enqueued. A task that begins later would finish without a way from its
 ID to its result.
 """

@@ -33,7 +33,6 @@ from aegis_cluster.client.running_code import running_code
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.dead_letters import write_dead_letters
 from aegis_cluster.client.subscriptions.definitions import DeclaredQueue, Selection, describe_type
-from aegis_cluster.client.subscriptions.delays import check_delay, delay_ms_of
 from aegis_cluster.client.subscriptions.descriptions import (
     RULE_OF,
     ParkedMessage,
@@ -44,7 +43,6 @@ from aegis_cluster.client.subscriptions.descriptions import (
     SubscriptionConsumer,
     SubscriptionDescription,
     SubscriptionListing,
-    binding,
     describe,
     differing,
     listed,
@@ -56,6 +54,7 @@ from aegis_cluster.client.subscriptions.job_terms import RunConfig
 from aegis_cluster.client.subscriptions.keeping import keep_enqueued
 from aegis_cluster.client.subscriptions.opening import open_queue
 from aegis_cluster.client.subscriptions.parked import each_parked, replay_parked
+from aegis_cluster.client.subscriptions.postponing import delay_ms_of
 from aegis_cluster.client.subscriptions.purge import bound_tasks, purge
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters
 from aegis_cluster.client.subscriptions.runner import Runner
@@ -71,9 +70,10 @@ from aegis_cluster.client.subscriptions.settling import (
 from aegis_cluster.client.subscriptions.task_runs import (
     cancelled_offsets,
     counted_function,
+    is_plain_function,
     name_of_handler,
 )
-from aegis_cluster.client.tasks.results import encode_value
+from aegis_cluster.client.tasks.results import encode_value, with_lists
 from aegis_cluster.client.topics import TOPIC_KIND, TopicConfig, create_topic
 from aegis_cluster.client.user_functions import is_async
 from aegis_cluster.errors import (
@@ -120,6 +120,10 @@ Several: TypeAlias = "LeasedMessage | Iterable[LeasedMessage]"
 def _check_dead_letter(topic: str, config: PersistentConfig | None) -> None:
     if config is not None and config.dead_letter == topic:
         raise invalid_option("dead_letter", topic, "another topic than that of the subscription")
+
+
+def frozen_result(result: object) -> object:
+    return frozen_payload(with_lists(result))
 
 
 def _check_where(where: object) -> None:
@@ -177,14 +181,17 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         most = (self.task and self.task.header.max_deliveries) or most
         return bool(most) and (self.tries or self.delivery_count) % most == 0
 
-    @copies_args(result=frozen_payload)
+    @copies_args(result=frozen_result)
     async def ack(self, *, result: object = None, timeout: Timeout = None) -> None:
         """Mark the message as handled, so that it is never delivered again.
 
         result: that of a task, which is stored with the acknowledgement.
         """
         has_result = result is not None and self.task is not None
-        results = [(*self.lock[:2], encode_value(result))] if has_result else ()
+        is_sealed = self.task is not None and self.task.header.terms.is_sealed
+        results = (
+            [(*self.lock[:2], encode_value(result, is_sealed=is_sealed))] if has_result else ()
+        )
         decision = ACK._replace(function=counted_function(self))
         # The acknowledgement is sent even if the caller is cancelled.
         await asyncio.shield(self.subscription._settled(decision, [self.lock], timeout, results))  # noqa: SLF001
@@ -198,8 +205,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         timeout: Timeout = None,
     ) -> None:
         """Have the message delivered again, after `delay` at the earliest. After `max_deliveries`,
-        it becomes a dead letter, or is parked. Raises `ConfigError`, and changes nothing, if the
-        topic's `retention` ends before the delay, and the queue lacks `keep_unfinished`.
+        it becomes a dead letter, or is parked.
 
         reason: a text or an exception, for the dead letter.
         retry: False: this was its last attempt.
@@ -208,7 +214,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
 
     async def postpone(self, delay: Seconds, *, timeout: Timeout = None) -> None:
         """Have the message delivered again after `delay`, without using an attempt. A handler can
-        also raise `Postpone`. Raises `ConfigError` as `nack` does."""
+        also raise `Postpone`."""
         await self.subscription.postpone(self, delay, timeout=timeout)
 
     async def park(self, reason: str = "", *, timeout: Timeout = None) -> None:
@@ -278,7 +284,11 @@ class PersistentSubscription(Generic[ModelT]):
         self._session = engine
         self._config = config
         self._named = list(named or RULE_OF) if config else []
+        if config is not None and not named:
+            self._named += ["observer"] + ["start"] * (config.start != Offset.EARLIEST)
         """The options that were given: by keywords, or all by an object."""
+        self._is_object = config is not None and not named
+        self._is_function = False
         self._decode = from_record if typed is None else typed.message
         self.typed = typed
         """Decodes the payloads, if they have a type. It is for this package."""
@@ -449,12 +459,11 @@ class PersistentSubscription(Generic[ModelT]):
             opened,
             max_in_flight=config.max_in_flight,
             name_prefix=self.consumer_prefix,
-            skip_lost=config.lost == "skip",
             make=self._make,
             typed=self.typed,
             write_dead_letters=write_dead_letters,
             virtual_time_ms=self._session.virtual_time_ms,
-            find_cancelled=find_cancelled if config.skip_cancelled else None,
+            find_cancelled=find_cancelled if config.observer else None,
         )
         self.failure.clear()
         consumer.loader.screen = self.screen
@@ -493,6 +502,8 @@ class PersistentSubscription(Generic[ModelT]):
             "" if self.typed is None else describe_type(self.typed.model.kind),
             self.functions,
             self.selection,
+            self._is_function,
+            self._is_object,
         )
 
     def planners(self) -> list[Planner]:
@@ -588,7 +599,9 @@ class PersistentSubscription(Generic[ModelT]):
     def name_handler(self, handler: object) -> None:
         """Name the handler before the queue opens, so that a renamed queue is recognised. It is
         for this package."""
-        self._handler_name = self._handler_name or name_of_handler(handler)
+        if not self._handler_name:
+            self._handler_name = name_of_handler(handler)
+            self._is_function = is_plain_function(handler)
 
     def _check_concurrency(self, config: RunConfig) -> None:
         most = (self._config or self.default_config).max_in_flight
@@ -657,16 +670,8 @@ class PersistentSubscription(Generic[ModelT]):
     async def _settle_delayed(
         self, decision: SettleDecision, messages: Several, timeout: Timeout
     ) -> None:
-        consumer = self._consumer
         if isinstance(messages, LeasedMessage):
             await self._keep_enqueued(messages)
-        if decision.delay_ms and consumer and not consumer.opened.rules.keep_unfinished:
-            messages = [messages] if isinstance(messages, LeasedMessage) else list(messages)
-            locks = [message.lock for message in messages]
-            deadline = self._session.deadline(timeout)
-            await check_delay(
-                consumer.calls, consumer.loader.reader, locks, decision.delay_ms, deadline
-            )
         await self._settle(decision, messages, timeout)
 
     async def _keep_enqueued(self, message: LeasedMessage) -> None:
@@ -747,11 +752,12 @@ class PersistentSubscription(Generic[ModelT]):
         """Sends the requests. It is for this package, and may change with any release."""
         calls = SubscriptionCalls(self._session.cluster, self.topic, self.name)
         calls.handler = self._handler_name
+        calls.is_observer = self._config is not None and self._config.observer
         return calls
 
     async def create(self, *, timeout: Timeout = None) -> None:
-        """Create the subscription unless it exists, without becoming its consumer. With
-        `keep_unfinished`, that keeps the messages which come before the first worker."""
+        """Create the subscription unless it exists, without becoming its consumer. From then
+        on, the topic keeps its messages until the first worker has handled them."""
         await self._open(self._session.deadline(timeout))
 
     async def describe(self, *, timeout: Timeout = None) -> SubscriptionDescription:
@@ -850,14 +856,17 @@ class PersistentSubscription(Generic[ModelT]):
         Parked messages and dead letters stay.
 
         delayed: also cancel the delayed tasks of this queue, and other delayed messages if the
-            topic has no further queue.
+            topic has no further queue and no consumer group.
         timeout: for each step of 500 delayed messages.
 
         Raises `SubscriptionNotFound`.
         """
         with_delayed = arguments.instance(delayed, bool, "delayed", "give True or False")
         purged = await purge(
-            self.calls, lambda: self._session.deadline(timeout), with_delayed=with_delayed
+            self._session,
+            self.calls,
+            lambda: self._session.deadline(timeout),
+            with_delayed=with_delayed,
         )
         if purged.obstacle:
             log.warning("%s", purged.obstacle)
@@ -881,8 +890,7 @@ class PersistentSubscription(Generic[ModelT]):
             raise Misuse("Nothing to update was given; for example max_deliveries=10.")
         check_names(changes, list(RULE_OF))
         wanted = parse_options(PersistentConfig, config, changes)
-        # Only the options that also apply to an existing subscription.
-        named = binding(wanted, changes or RULE_OF)
+        named = list(changes or RULE_OF)
         _check_dead_letter(self.topic, wanted)
         deadline = self._session.deadline(timeout)
         opened = await self.calls.open("look", deadline)
@@ -939,12 +947,15 @@ class PersistentSubscription(Generic[ModelT]):
         return positions
 
     async def delete(self, *, timeout: Timeout = None) -> None:
-        """Delete the subscription, its progress and its list of parked messages. The topic keeps
-        all messages. Its consumers get `SubscriptionNotFound`. Raises `SubscriptionNotFound` if it
-        does not exist."""
+        """Delete the subscription, its progress and its list of parked messages. The topic
+        no longer keeps unfinished messages beyond its retention. A worker that starts before then
+        goes on where this queue has stopped. Its consumers get `SubscriptionNotFound`. Raises
+        `SubscriptionNotFound` if it does not exist."""
         with deletion(SubscriptionNotFound):
             request = DeleteSubscription(self.topic, self.name)
             await self.calls.ask(request, self._session.deadline(timeout))
+        if (tasks := self._session.task_calls.get(self.topic)) is not None:
+            tasks.is_used = False
 
 
 def give_back(subscription: PersistentSubscription, messages: Iterable[LeasedMessage]) -> None:

@@ -63,10 +63,7 @@ class QueuePlanner(Planner):
         calls = SubscriptionCalls(cluster, declared.topic, declared.name)
         opened = await look_up(calls, session.deadline(None))
         succession = await succession_of(cluster, declared, session.deadline(None))
-        other = succession.opened and QueueDefinition.of(succession.opened)
-        is_renamed = succession.may_continue and (
-            declared.functions is not None or bool(other and other.handler == declared.handler)
-        )
+        is_renamed = succession.may_continue
         if opened is not None:
             plan = self._compared(opened.rules, QueueDefinition.of(opened))
         else:
@@ -78,13 +75,6 @@ class QueuePlanner(Planner):
             action = f"Continue where the queue {succession.other} has stopped."
             plan = replace(plan, outcome="migrated", is_new=False, actions=(*plan.actions, action))
             calls = SubscriptionCalls(cluster, declared.topic, succession.other)
-        if succession.other and not (is_renamed and declared.functions is not None):
-            further = (
-                f"The queue {succession.other} keeps the states of this topic's tasks. Unless it"
-                " has the same handler and no running worker, this queue gets all of them as plain"
-                " messages, even finished ones."
-            )
-            plan = replace(plan, warnings=(*plan.warnings, further))
         return replace(
             plan,
             actions=(*plan.actions, *await self.describe_backlog(engine, calls)),
@@ -103,8 +93,6 @@ class QueuePlanner(Planner):
         if before.handler and declared.handler and before.payload_type != declared.payload_type:
             types = (kind or "not set" for kind in (before.payload_type, declared.payload_type))
             texts.append("type was {} and is {}".format(*types))
-        if "keep_unfinished" in changes.changed and stored.keep_unfinished:
-            warnings.append("Retention will delete old messages that are unfinished or failed.")
         refusals = [] if changes.error is None else [str(changes.error)]
         if declared.selection and before.selection not in ("", declared.selection.text):
             texts.append(f"the selection was {before.selection} and is {declared.selection.text}")

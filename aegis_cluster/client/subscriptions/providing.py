@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.client.subscriptions.renaming import holder_of, queues_of
 from aegis_cluster.errors import Forbidden, SubscriptionNotFound
 
 if TYPE_CHECKING:
@@ -13,9 +14,21 @@ if TYPE_CHECKING:
 
 
 async def ensure_queue(queue: PersistentSubscription, timeout: float | None = None) -> None:
-    """Create the queue of a new topic, so that it keeps the tasks before the first worker."""
+    """Create the queue of a new topic, so that it keeps the messages before the first worker."""
     with suppress(Forbidden):  # a sender need not be allowed to read; a worker creates it
         await queue.create(timeout=timeout)
+
+
+async def ensure_first_task_queue(queue: PersistentSubscription, deadline: float) -> None:
+    """Create a sender's `TaskQueue` unless a queue is to run the topic's tasks already. Otherwise
+    any other queue of the topic would take them."""
+    cluster = queue.calls.cluster
+    with suppress(Forbidden):
+        if await holder_of(cluster, queue.topic, deadline):
+            return
+        others = await queues_of(cluster, queue.topic, deadline)
+        if queue.name not in others and all(it.functions is None for it in others.values()):
+            await queue.create()
 
 
 class OpenedQueues:
@@ -42,8 +55,8 @@ class OpenedQueues:
             await queue.calls.open("look", deadline)
         except SubscriptionNotFound as error:
             raise SubscriptionNotFound(
-                f"The queue {queue.name} of {queue.topic} was deleted while this worker ran. A new"
-                " queue would run finished messages again, so the worker waits. To go on, create"
-                " the queue, or start the worker's program again.",
+                f"The queue {queue.name} of {queue.topic} was deleted while this worker ran, so"
+                " the worker waits. To go on, create the queue, or start the worker's"
+                " program again.",
                 **error.details,
             ) from None

@@ -12,8 +12,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.coordinators import ask_coordinator, exists
+from aegis_cluster.client.read.many_groups import describe_all
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.descriptions import listed
+from aegis_cluster.client.subscriptions.renaming import holder_of, rightful_queue
 from aegis_cluster.client.tasks import delayed
 from aegis_cluster.client.tasks.calls import TaskClient
 from aegis_cluster.client.tasks.cancelling import BulkCancellation
@@ -23,6 +25,7 @@ from aegis_cluster.wire.messages.subscription_admin import PurgeSubscription
 from aegis_cluster.wire.messages.subscriptions import StartOffset
 
 if TYPE_CHECKING:
+    from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 
 AT_ONCE: Final = 500
@@ -42,12 +45,21 @@ async def bound_tasks(calls: SubscriptionCalls, deadline: float) -> TaskClient |
     if not await exists(cluster, deadline, DELAYED_TOPIC):
         return None
     await calls.open("look", deadline)
+    holder = await holder_of(cluster, calls.topic, deadline) or await rightful_queue(
+        calls, deadline
+    )
+    if holder != calls.name:
+        return None
     tasks = TaskClient(cluster, await cluster.topic(calls.topic, deadline))
     return tasks if await tasks.bind(calls.name, deadline, creates=False) == calls.name else None
 
 
 async def purge(
-    calls: SubscriptionCalls, deadline_of: Callable[[], float], *, with_delayed: bool
+    session: Session,
+    calls: SubscriptionCalls,
+    deadline_of: Callable[[], float],
+    *,
+    with_delayed: bool,
 ) -> Purged:
     """See `PersistentSubscription.purge`."""
     cluster = calls.cluster
@@ -61,12 +73,19 @@ async def purge(
         cancellation = BulkCancellation(tasks, deadline_of)
         await cancellation.delayed(lambda task: with_delayed or task.is_due)
         count += cancellation.count
-    if with_delayed and await exists(cluster, deadline_of(), DELAYED_TOPIC):
-        queues = await listed(cluster, calls.topic, deadline_of())
-        if len(queues) == 1:
-            count += await _cancel_plain_messages(topic_calls, deadline_of)
+    has_delayed = with_delayed and await exists(cluster, deadline_of(), DELAYED_TOPIC)
+    if has_delayed and await _is_only_reader(session, calls.topic, deadline_of()):
+        count += await _cancel_plain_messages(topic_calls, deadline_of)
     purged = await _purge_partitions(calls, deadline_of)
     return purged._replace(messages=count + purged.messages)
+
+
+async def _is_only_reader(session: Session, topic: str, deadline: float) -> bool:
+    """Whether no further queue and no consumer group awaits the topic's delayed messages."""
+    if len(await listed(session.cluster, topic, deadline)) != 1:
+        return False
+    groups = await describe_all(session, deadline - session.cluster.now())
+    return not any(topic in group.topics for group in groups)
 
 
 async def _purge_partitions(calls: SubscriptionCalls, deadline_of: Callable[[], float]) -> Purged:

@@ -20,7 +20,6 @@ from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.calls import pack_digests, pack_keys
-from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS
 from aegis_cluster.client.subscriptions.task_runs import TaskTableBinder, headers_in
 from aegis_cluster.errors import AegisError, OffsetOutOfRange
 from aegis_cluster.ids import TopicPartition
@@ -90,7 +89,7 @@ class AheadReader:
         """Set while the partitions that are read may not be the right ones."""
         self._restarts = False
         self._again_at: dict[int, float] = {}
-        """Partitions that stop at lost messages or a boundary, with the time of the next try."""
+        """Partitions that stop at a boundary, with the time of the next try."""
         self._starts: dict[int, int] = {}
         """The first offset of each partition, up to which the losses are known."""
         self._loss_check_at = 0.0
@@ -198,7 +197,7 @@ class AheadReader:
             self._fetcher.seek(partition, reported_to)
 
     async def _handle_loss(self, error: OffsetOutOfRange) -> None:
-        """Skip messages that retention has removed, or stop there until another consumer has."""
+        """Skip messages that a command has removed."""
         partition = self._fetcher.failed_partition
         log_start = error.details.get("log_start")
         if partition is None or not isinstance(log_start, int):
@@ -208,11 +207,7 @@ class AheadReader:
         if log_start <= first:
             raise error  # it is beyond the end
         what = f"messages at offsets {first} to {log_start - 1}"
-        self._notices.lost(number, what, have=first, log_start=log_start)
-        if not self._notices.skips_lost:
-            self._give_up({number})
-            self._again_at[number] = self._loop.time() + LOST_AGAIN_MS / 1000
-            return
+        self._notices.lost(number, what)
         reported_to, has_capacity = await self._report(number, first, log_start, [], b"", lost=True)
         if not has_capacity:
             await asyncio.sleep(REPORT_RETRY_S)
@@ -229,7 +224,7 @@ class AheadReader:
         if self._is_loss_check_due:
             return
         self._loss_check_at = now + LOOK_BACK_S
-        self._calls.cluster.refresh_in_background(now)  # `nack` needs the present retention
+        self._calls.cluster.refresh_in_background(now)  # `overdue` needs the present retention
         starts = {read.partition: at for read, at in self._fetcher.take_log_starts().items()}
         if moved := {
             number: at for number, at in starts.items() if at != self._starts.get(number, 0)
@@ -239,10 +234,9 @@ class AheadReader:
             for part in progress:
                 if part.lost_open:
                     start = moved[part.partition]
-                    what = f"{part.lost_open:,} of the delivered messages"
-                    self._notices.lost(part.partition, what, log_start=start)
-                    if self._notices.skips_lost:
-                        await self._report(part.partition, start, start, [], b"", lost=True)
+                    what = f"{part.lost_open:,} delivered messages"
+                    self._notices.lost(part.partition, what)
+                    await self._report(part.partition, start, start, [], b"", lost=True)
             if parked := sum(part.lost_parked for part in progress):
                 self._notices.lost_parked(parked)
             self._starts |= moved

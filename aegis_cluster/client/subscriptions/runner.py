@@ -46,6 +46,7 @@ from aegis_cluster.client.subscriptions.leftovers import OrphanedWork
 from aegis_cluster.client.subscriptions.lock_keeper import Wakeup, keep_locks
 from aegis_cluster.client.subscriptions.postponing import Postpone
 from aegis_cluster.client.subscriptions.settling import EXPIRE, EXTEND
+from aegis_cluster.client.subscriptions.subtasks import SubtaskWaits
 from aegis_cluster.client.subscriptions.time_limits import TimeLimits, interrupt, interrupt_thread
 from aegis_cluster.client.user_functions import (
     begin,
@@ -175,6 +176,7 @@ class Runner:
             on_restart=None if self._watcher is None else self._watcher.limited,
         )
         self._handlers = Tasks(self.break_down)
+        self.subtasks = SubtaskWaits(self._running, self._concurrency, self._changed.set)
         self._outcomes = JobOutcomes(engine, self._terms, self._forget, self.break_down)
 
     # ---- for the subscription
@@ -270,6 +272,10 @@ class Runner:
             elif lock in self._stuck_locks():
                 raise LockLost("The job has failed at its time_limit, so it cannot be settled.")
 
+    def check_wait(self, job: Job, key: object) -> None:
+        """Raise `Deadlock` if a job cannot wait for a task of this queue that has this key."""
+        self.subtasks.check(job, key, self.opened.rules, self._consumer.max_in_flight)
+
     @property
     def problem(self) -> str:
         """The reason why the worker is not healthy; "" if it is."""
@@ -316,13 +322,18 @@ class Runner:
             while (free := self._free_slots()) <= 0:
                 await self._until_changed()
             messages = await consumer.next(free, None, skips_suspects=True)
+            if len(self._running) >= self._concurrency and self._free_slots() <= 0:
+                # A job has taken back the slot that it had lent.
+                consumer.put_back([(message.lock, message) for message in messages])
+                continue
             self._begin(messages)
             if not messages and not consumer.is_closed:
                 await self._run_suspect()
 
     def _free_slots(self) -> int:
         taken = 0 if self._watcher is None else self._watcher.taken(self)
-        return self._concurrency - len(self._running) - taken
+        free = self._concurrency - len(self._running) - taken
+        return 1 if free <= 0 and self.subtasks.need_a_slot else free
 
     async def _run_suspect(self) -> None:
         consumer = self._consumer
@@ -417,6 +428,7 @@ class Runner:
             self._held[job.message.lock] = job
             self._running[job] = None
             self._end(job, error)
+        self.subtasks.pass_on_slots()
         del job.task  # its context refers to the job, and a cycle would need the collector
 
     async def _wait_for_leftovers(self, job: Job, error: BaseException | None) -> None:

@@ -39,7 +39,7 @@ from aegis_cluster.client.subscriptions.loader import (
     PendingLetter,
     locks_of,
 )
-from aegis_cluster.client.subscriptions.notices import LOST_AGAIN_MS, ConsumerWarnings
+from aegis_cluster.client.subscriptions.notices import ConsumerWarnings
 from aegis_cluster.client.subscriptions.polls import (
     SILENCE_S,
     Poller,
@@ -106,17 +106,18 @@ class SubscriptionSession:
         *,
         max_in_flight: int,
         name_prefix: str = "",
-        skip_lost: bool,
         make: Callable[[int, MessageLock, Record], Any],
         write_dead_letters: Callable[
             [SubscriptionSession, list[PendingLetter]], Coroutine[Any, Any, None]
         ],
         typed: TypedDecoder | None = None,
         virtual_time_ms: Callable[[int], int] = lambda real_ms: real_ms,
-        find_cancelled: Callable[[LogId, Sequence[Record]], Awaitable[set[int]]] | None = None,
+        find_cancelled: Callable[[LogId, Sequence[Record]], Awaitable[set[int] | None]]
+        | None = None,
     ) -> None:
         self.calls = calls
         self.opened = opened
+        self.max_in_flight = max_in_flight
         self.key: ConsumerKey = (*calls.key, opened.token, name_prefix + uuid.uuid4().hex)
         reader = RecordReader(calls.cluster, calls.topic)
         self._write_dead_letters = write_dead_letters
@@ -127,7 +128,7 @@ class SubscriptionSession:
         )
         self._news = asyncio.Event()
         """Set when there are messages or an error for the program."""
-        self.notices = ConsumerWarnings(*calls.key, skip_lost=skip_lost, wake=self._news.set)
+        self.notices = ConsumerWarnings(*calls.key, wake=self._news.set)
         self._ahead_reader = AheadReader(
             calls, reader, self.key, self.notices, keyed=opened.rules.keyed
         )
@@ -197,7 +198,7 @@ class SubscriptionSession:
         skips_suspects: also if the next message may have crashed its last consumer.
 
         Raises `SubscriptionNotFound` or `TopicNotFound` at every call once the session has ended;
-        `OffsetOutOfRange`, `Throttled` and `Corruption` whenever their cause is met again.
+        `ConfigError`, `Throttled` and `Corruption` whenever their cause is met again.
         """
         self._skips_suspects |= skips_suspects
         while True:
@@ -323,26 +324,16 @@ class SubscriptionSession:
             )
 
     def lose(self, locks: Sequence[MessageLock]) -> None:
-        """Handle messages of one log that retention has removed. Without `skip_lost` they stay
-        unsettled, so that the error also reaches a program that is restarted now."""
-        if not locks:
-            return
-        self.report_lost(locks)
-        if self.notices.skips_lost:
+        """Skip messages of one log that a command has removed."""
+        if locks:
+            self.report_lost(locks)
             self._held.settled(locks, self._loop.time())  # so that more are fetched at once
             self.settle_soon(SKIP, locks)
-        else:
-            self._held.lost(locks)
-            self.settle_soon(SettleDecision("release", LOST_AGAIN_MS), locks)
 
     def report_lost(self, locks: Sequence[MessageLock]) -> None:
-        """Notify the program of neighbouring messages that retention has removed."""
-        log = locks[0].log
-        first = locks[0].offset
-        last = locks[-1].offset
-        start = max(last + 1, self.loader.reader.start_of(log))
-        what = f"messages at offsets {first} to {last}"
-        self.notices.lost(self.loader.partition_of(log), what, have=first, log_start=start)
+        """Log neighbouring messages that were removed."""
+        what = f"messages at offsets {locks[0].offset} to {locks[-1].offset}"
+        self.notices.lost(self.loader.partition_of(locks[0].log), what)
 
     async def close(self, *, awaits_failover: bool = False) -> None:
         """Send the last acknowledgements, give back all other messages, and leave.
@@ -516,7 +507,7 @@ class SubscriptionSession:
         if is_new:
             self.opened.rules = reply.rules
             has_letters = reply.rules.dead_letter or self.opened.former_dead_letters
-            if reply.rules.keep_unfinished and has_letters:
+            if has_letters:
                 self._tasks.once("letters", self._release_letters)
             self._held.lock_s = reply.rules.ack_timeout_ms / 1000
             # A new coordinator does not know which messages the program has, and locks may be
@@ -530,6 +521,8 @@ class SubscriptionSession:
                 self._held.ahead_s = 0.0
             if reply.has_tasks or reply.rules.is_limited:
                 self.loader.reader.fetch_bytes = TASKS_FETCH_BYTES
+        if self.loader.observes_tasks:  # a task that waits here could be cancelled unnoticed
+            self._held.ahead_s = 0.0
         self._poller.assign_partitions(reply, restart=is_new)
         self.notices.limited(reply.limits)
         now = self._loop.time()

@@ -1,14 +1,13 @@
 """A consumer's state for those of its messages that are tasks.
 
 A task is a message with a header of options (`terms`), whose state and result the cluster keeps in
-the topic's *task table*. One queue holds that table. A new queue with the same handler can take it
-over, which is called a succession.
+the topic's *task table*. One queue holds that table; see `renaming`.
 """
 
 from __future__ import annotations
 
 import hashlib
-import logging
+import inspect
 import math
 from collections.abc import Sequence
 from contextlib import suppress
@@ -17,22 +16,27 @@ from functools import partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.basics.concurrency.tasks import map_concurrently
-from aegis_cluster.client.tasks.calls import TaskClient
-from aegis_cluster.client.tasks.ids import id_at, id_named
+from aegis_cluster.client.subscriptions.renaming import (
+    holder_of,
+    rightful_queue,
+    second_queue_error,
+)
+from aegis_cluster.client.tasks.calls import TaskClient, task_calls
+from aegis_cluster.client.tasks.ids import id_of
 from aegis_cluster.errors import AegisError
+from aegis_cluster.limits import TASKS_AT_ONCE_MAX
+from aegis_cluster.wire.messages.tasks import State, key_at, key_named
 from aegis_cluster.wire.task_header import NAME_CHARS_MAX, TaskHeader, function_in, header_in
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
     from aegis_cluster.ids import LogId
+    from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import Record, RecordColumns
 
-ASK_AGAIN_S: Final = 5.0
+ASK_AGAIN_S: Final = 1.0
 DECLARE_S: Final = 1.0
-
-log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True, eq=False)
@@ -46,14 +50,12 @@ class TaskRun:
     """The topics, first logs and keys of the tasks that its handler has enqueued by their IDs."""
 
     @classmethod
-    def of(cls, topic: str, log: LogId, record: Record) -> TaskRun | None:
+    def of(cls, topic: TopicInfo, log: LogId, record: Record) -> TaskRun | None:
         """Return None for a message that is no task."""
         header = header_in(record.headers)
         if header is None:
             return None
-        if header.terms.name:
-            return cls(id_named(topic, header.terms.name), header)
-        return cls(id_at(topic, log, record.offset, record.timestamp_ms), header)
+        return cls(id_of(topic, log, record, header), header)
 
 
 def counted_function(message: Any) -> str:
@@ -75,13 +77,32 @@ def headers_in(batches: Sequence[RecordColumns]) -> list[TaskHeader | None]:
 
 async def cancelled_offsets(
     session: Session, topic: str, log: LogId, records: Sequence[Record]
-) -> set[int]:
-    """Return the offsets of the cancelled tasks among these records."""
-    from aegis_cluster.client.tasks.task import Task
+) -> set[int] | None:
+    """Return the offsets of the cancelled tasks among these records; None if none is a task."""
+    keys: list[tuple[int, str]] = []
+    for record in records:
+        if (header := header_in(record.headers)) is not None:
+            keys.append((record.offset, key_at(log, record.offset)))
+            if header.terms.name:
+                keys.append((record.offset, key_named(header.terms.name)))
+    if not keys:
+        return None
+    deadline = session.deadline(None)
+    tasks = await task_calls(session, topic, deadline)
+    cancelled = set()
+    for start in range(0, len(keys), TASKS_AT_ONCE_MAX):
+        offsets, asked = zip(*keys[start : start + TASKS_AT_ONCE_MAX], strict=True)
+        views = zip(offsets, await tasks.views(asked, deadline), strict=True)
+        cancelled |= {offset for offset, view in views if view.state == State.CANCELLED}
+    return cancelled
 
-    runs = {record.offset: run for record in records if (run := TaskRun.of(topic, log, record))}
-    statuses = await map_concurrently(lambda run: Task(session, run.id).status(), runs.values())
-    return {at for at, status in zip(runs, statuses, strict=True) if status.state == "cancelled"}
+
+def is_plain_function(handler: object) -> bool:
+    """Whether a handler is a named function that has no values of its own."""
+    if not isinstance(handler, FunctionType) or handler.__name__ == "<lambda>":
+        return False
+    inner = inspect.unwrap(handler)  # a decorator's wrapper always has a closure
+    return isinstance(inner, FunctionType) and not (inner.__closure__ or inner.__defaults__)
 
 
 def name_of_handler(handler: object) -> str:
@@ -100,8 +121,9 @@ class TaskTableBinder:
 
     def __init__(self, calls: SubscriptionCalls) -> None:
         self._calls = calls
-        self._again_at = {False: -math.inf, True: -math.inf}
-        self._holder = ""
+        self._again_at = -math.inf
+        self._rightful: str | None = None
+        """The queue that has precedence, once that was looked up."""
         self._is_declared = not calls.handler
 
     async def declare_handler(self) -> None:
@@ -116,25 +138,25 @@ class TaskTableBinder:
                 self._is_declared = True
 
     async def bind(self, deadline: float, *, has_seen_tasks: bool) -> None:
-        """Ask the coordinator to let this queue keep the states of its topic's tasks.
+        """Ask the coordinator to let this queue run its topic's tasks. Raises `ConfigError` if it
+        has met tasks that belong to another queue.
 
         has_seen_tasks: otherwise they may hide behind a long backlog, if the topic has any.
         """
-        cluster = self._calls.cluster
-        topic = self._calls.topic
-        name = self._calls.name
-        if cluster.now() < self._again_at[has_seen_tasks]:
+        calls = self._calls
+        cluster = calls.cluster
+        if calls.is_observer or (not has_seen_tasks and cluster.now() < self._again_at):
             return
-        tasks = TaskClient(cluster, await cluster.topic(topic, deadline))
-        handler = self._calls.handler
-        holder = await tasks.bind(name, deadline, creates=has_seen_tasks, handler=handler)
-        if has_seen_tasks and holder not in (name, self._holder):
-            self._holder = holder
-            log.warning(
-                "The queue %s keeps the states of the tasks of %s, so %s gets them as plain"
-                " messages: it stores no results, and ignores priorities and cancellations. If"
-                " it should run them instead, delete the other queue. With skip_cancelled=True,"
-                " it leaves out cancelled tasks.",
-                *(holder, topic, name),
+        if has_seen_tasks or self._rightful is None:
+            holder = await holder_of(cluster, calls.topic, deadline)
+            rightful = holder if holder == calls.name else await rightful_queue(calls, deadline)
+            self._rightful = rightful or calls.name
+        holder = self._rightful
+        if holder == calls.name:
+            tasks = TaskClient(cluster, await cluster.topic(calls.topic, deadline))
+            holder = await tasks.bind(
+                calls.name, deadline, creates=has_seen_tasks, handler=calls.handler, is_new=True
             )
-        self._again_at[has_seen_tasks] = cluster.now() + (ASK_AGAIN_S if has_seen_tasks else 1.0)
+        if has_seen_tasks and holder != calls.name:
+            raise second_queue_error(calls.topic, calls.name, holder)
+        self._again_at = cluster.now() + ASK_AGAIN_S

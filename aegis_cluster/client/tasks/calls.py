@@ -8,6 +8,7 @@ encoded delayed message in the internal topic `DELAYED_TOPIC`.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -20,6 +21,7 @@ from aegis_cluster.client.connection.retries import RETRY_BACKOFF
 from aegis_cluster.client.tasks.batcher import Batcher
 from aegis_cluster.client.tasks.watcher import TaskWatcher
 from aegis_cluster.errors import (
+    AegisError,
     Misuse,
     OutcomeUnknown,
     RequestTimeout,
@@ -52,6 +54,7 @@ R = TypeVar("R", bound=Message)
 
 WATCH_S: Final = 30.0
 """The longest duration of a request that waits. The coordinator answers after half of it."""
+REMIND_S: Final = 1.0
 ROW_BYTES: Final = 50
 """About the size of a task in a request, without its names and data."""
 
@@ -61,10 +64,15 @@ class TaskClient:
 
     def __init__(self, cluster: ClusterClient, info: TopicInfo) -> None:
         self.cluster = cluster
+        self.info = info
+        """The topic as it was at first, for what never changes."""
         self.topic = info.name
         self.log = info.identity
         self.is_used = False
         """Whether the task table is known to exist."""
+        self.is_provided = False
+        """Whether a `TaskQueue` has made sure that the tasks have a queue."""
+        self._used_at = 0.0
         self.holder = ""
         """The queue that is known to have the task table."""
         self.cursors: dict[str, Any] = {}
@@ -111,6 +119,17 @@ class TaskClient:
         """Create the task table, unless it exists."""
         if not self.is_used:
             await self._uses.call(None, 0, deadline)
+
+    def note_new_tasks(self) -> None:
+        """Tell the coordinator now and then that tasks still come. If their queue was deleted
+        meanwhile, it keeps them for the next one."""
+        if self.cluster.now() >= self._used_at + REMIND_S:
+            self._used_at = self.cluster.now()
+            self.background.once("remind", self._remind)
+
+    async def _remind(self) -> None:
+        with suppress(AegisError):
+            await self.ask(UseTasks, deadline=self.cluster.now() + WATCH_S)
 
     async def bind(
         self, queue: str, deadline: float, *, creates: bool, handler: str = "", is_new: bool = False
@@ -159,6 +178,7 @@ class TaskClient:
         await coordinators.internal_topic(self.cluster, deadline, DELAYED_TOPIC)
         if not self.is_used:
             await self.ask(UseTasks, deadline=deadline)
+            self._used_at = self.cluster.now()
         self.is_used = True
         return callers
 

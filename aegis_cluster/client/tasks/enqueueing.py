@@ -10,10 +10,12 @@ from __future__ import annotations
 import math
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
+from aegis_cluster import versions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import invalid_option, parse_options, text
 from aegis_cluster.client.fixed_messages import list_in_lockstep
@@ -130,21 +132,30 @@ async def enqueue(
     if naming is not None:
         row = to_row(tasks[0][0], TIMESTAMP_AT_DELIVERY, tasks[0][1], headers)
         return [await send_named(session, topic, row, header, naming, deadline)]
-    added = (TASK_HEADER, header.encode())
-    rows = [_with(to_row(message, time_ms, key, headers), added) for message, key in tasks]
+    rows = [to_row(message, time_ms, key, headers) for message, key in tasks]
     if (known := session.task_calls.get(topic)) is None or not known.is_used:
         await task_client_for_writing(session, topic, deadline)
+    is_sealed = versions.supports_feature(
+        versions.SEALED_TASK_IDS, session.cluster.metadata.release
+    )
+    added = (TASK_HEADER, _encoded(header, is_sealed))
+    rows = [_with(row, added) for row in rows]
     if len(rows) == 1:
         receipts = [await (await producer.send_row(topic, rows[0], deadline)).receipt()]
     else:
         receipts = await _publish(producer, topic, rows, deadline)
     info = session.cluster.metadata.topic(topic)
     expires_ms = header.terms.expires_ms
-    await task_calls(session, topic, deadline)  # the topic may have been created again
+    (await task_calls(session, topic, deadline)).note_new_tasks()  # the topic may be a new one
     return [
-        Task(session, _id_of(info, row[0], receipt), is_new=True, expires_ms=expires_ms)
+        Task(session, _id_of(info, row[0], receipt, is_sealed), is_new=True, expires_ms=expires_ms)
         for row, receipt in zip(rows, receipts, strict=True)
     ]
+
+
+@lru_cache(maxsize=64)
+def _encoded(header: TaskHeader, is_sealed: bool) -> bytes:
+    return header._replace(terms=replace(header.terms, is_sealed=is_sealed)).encode()
 
 
 def _with(row: Row, header: tuple[str, bytes]) -> Row:
@@ -170,10 +181,11 @@ async def _publish(
     return all_or_partly(outcomes)
 
 
-def _id_of(info: TopicInfo, time_ms: int, receipt: Receipt) -> str:
+def _id_of(info: TopicInfo, time_ms: int, receipt: Receipt, is_sealed: bool) -> str:
     if stamps_append_time(info.settings):
         time_ms = to_ms(receipt.timestamp)
-    return id_at(info.name, info.partitions[receipt.partition].log_id, receipt.offset, time_ms)
+    log = info.partitions[receipt.partition].log_id
+    return id_at(info, log, receipt.offset, time_ms, is_sealed=is_sealed)
 
 
 async def send_named(
@@ -185,7 +197,7 @@ async def send_named(
         one.
     """
     record_output_topic(topic)
-    name = naming.name or uuid.uuid4().hex[:24]
+    name = naming.name or uuid.uuid4().hex
     header = header._replace(terms=replace(header.terms, name=name))
     row = _with(row, (TASK_HEADER, header.encode()))
     try:

@@ -13,7 +13,7 @@ from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
 from aegis_cluster.client.subscriptions.replay import DeadLetters
-from aegis_cluster.client.tasks.topic_scan import id_of
+from aegis_cluster.client.tasks.ids import TaskId, id_of, parse_id
 from aegis_cluster.errors import Forbidden, SubscriptionNotFound, TaskExpired
 from aegis_cluster.wire.messages.subscriptions import StartOffset
 from aegis_cluster.wire.messages.tasks import Resolved, ResolveTask, State, position_in
@@ -50,7 +50,7 @@ async def resolve(
         request = (*fields, sighting.header.options, uuid.uuid4().hex)
         return await calls.ask(ResolveTask, *request, deadline=deadline)
 
-    letter_id = task_id if sighting.record is None else id_of(calls.topic, log, sighting.record)
+    letter_id = task_id if sighting.record is None else id_of(calls.info, log, sighting.record)
 
     def is_of_failure(letter: DeadLetter) -> bool:
         is_of_task = letter.message.headers.get(letter_headers.TASK) == letter_id
@@ -108,3 +108,13 @@ async def orphaned_letters(calls: TaskClient, deadline: float) -> dict[str, Reco
         ]
     found.sort(key=itemgetter(0, 1), reverse=True)
     return {task_id: record for _, task_id, record in found}
+
+
+async def lacks_seal(calls: TaskClient, task: TaskId, found: TaskLookup, deadline: float) -> bool:
+    """Whether an ID without a seal names a failed task that has one. If its message is gone, only
+    its dead letter shows that."""
+    is_unsealed = task.stamp is not None and task.seal is None
+    if not (is_unsealed and found.record is None and found.view.state == State.FAILED):
+        return False
+    letters = filter(None, map(parse_id, await orphaned_letters(calls, deadline)))
+    return any(letter.key == task.key and letter.seal for letter in letters)

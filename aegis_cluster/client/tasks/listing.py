@@ -29,7 +29,7 @@ from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.tasks import delayed
 from aegis_cluster.client.tasks.calls import task_client_for_reading
 from aegis_cluster.client.tasks.failed import orphaned_letters
-from aegis_cluster.client.tasks.ids import id_named, parse_id
+from aegis_cluster.client.tasks.ids import id_named, id_of, parse_id
 from aegis_cluster.client.tasks.status import (
     DELAYED,
     TaskState,
@@ -38,7 +38,7 @@ from aegis_cluster.client.tasks.status import (
     status_of,
     with_expiry,
 )
-from aegis_cluster.client.tasks.topic_scan import TopicCursor, TopicScan, id_of
+from aegis_cluster.client.tasks.topic_scan import TopicCursor, TopicScan
 from aegis_cluster.errors import RequestTimeout, TaskNotFound
 from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.wire.messages.tasks import ListRemoved, State, name_in, position_in
@@ -293,7 +293,7 @@ class Listing:
             async for batch in batches:
                 yield [
                     PossibleMatch(
-                        id_of(self._calls.topic, cursor.position[0], record),
+                        id_of(self._calls.info, cursor.position[0], record),
                         ListCursor(IN_TOPIC, in_topic=cursor),
                         record,
                     )

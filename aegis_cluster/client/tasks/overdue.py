@@ -1,6 +1,6 @@
 """Finds a task by scanning its topic, after the coordinator has forgotten the task's name.
 
-That happens when the queue option `keep_unfinished` keeps a task beyond the retention. Only
+That happens when its queue keeps a task beyond the retention. Only
 unfinished and failed messages that are older than the retention are read, so the search costs one
 request in a topic without any.
 """

@@ -82,7 +82,7 @@ class PlannedTask(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True)
         **options: Any,
     ) -> Self:
         """Plan a task. Raises the errors of `engine.enqueue` that need no cluster."""
-        name = uuid.uuid4().hex[:24] if id is None else id
+        name = uuid.uuid4().hex if id is None else id
         naming = TaskNaming.of(name, unique, delay, at)
         assert naming is not None
         config = parse_options(TaskConfig, None, options)

@@ -16,7 +16,7 @@ from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.record_reader import RecordReader, number_of
 from aegis_cluster.client.tasks.delayed import due_ms_of
 from aegis_cluster.client.tasks.overdue import find_overdue
-from aegis_cluster.client.tasks.results import decode_value
+from aegis_cluster.client.tasks.results import decode_value, has_seal
 from aegis_cluster.client.tasks.unlinked import is_lost
 from aegis_cluster.errors import CorruptRecord, Forbidden
 from aegis_cluster.wire.messages.delayed import SCHEDULE
@@ -50,7 +50,7 @@ TaskState: TypeAlias = Literal[
 
 DELAYED: Final = "delayed"
 TOO_LATE: Final = "It was not begun, or not retried, before its expiry."
-FORGOTTEN: Final = "Its result is no longer kept, or its message was removed before it ran."
+FORGOTTEN: Final = "It was skipped, or its message was removed, or the record of its end is gone."
 AWAITING_ATTEMPT: Final = (State.WAITING, State.RETRYING)
 READ_BYTES: Final = 1
 """A fetch returns at least one whole batch."""
@@ -86,8 +86,9 @@ class TaskAttempt:
 class TaskStatus:
     """A task at one moment.
 
-    state: `"expired"` means that it was not begun in time, or that its result is no longer kept.
-        `"unknown"` means that there is no such task.
+    state: `"expired"` means that it was not begun in time, or was skipped. `"unknown"` means that
+        there is no such task. After `result_ttl`, the state stays, without `result` and
+        `finished_at`.
     progress: the last value that a handler has reported.
     error, traceback: of the last attempt that has failed, unless the task has succeeded.
     payload, key, headers: those of its message, for as long as the topic keeps that.
@@ -166,6 +167,8 @@ async def look_up_task(
 
     record: its message, if the caller has read that.
     """
+    if task.is_forged(calls.info):
+        return TaskLookup(TaskView(task.key, State.UNKNOWN))
     view = await calls.view(task.key, deadline)
     # Only an ID that is a position has a `stamp`, from its message's timestamp. An unknown name may
     # belong to an old task that is still in the topic.
@@ -186,12 +189,20 @@ async def look_up_task(
     if position is None or record is not None or (named and view.state not in AWAITING_ATTEMPT):
         return TaskLookup(view, record or named, submission)
     is_stored, record = await _read(calls, position, deadline, is_sure=view.state != State.WAITING)
-    is_other = record and not (task.matches(record.timestamp_ms) and header_in(record.headers))
+    is_other = not task.matches(record) if record else _lacks_seal(task, view)
     if is_other or not is_stored:
         return TaskLookup(TaskView(view.key, State.UNKNOWN))
     if record is None and view.state in AWAITING_ATTEMPT:
         view.state = State.EXPIRED
     return TaskLookup(view, record or named, submission)
+
+
+def _lacks_seal(task: TaskId, view: TaskView) -> bool:
+    """Whether an ID without a seal names a task that has one, and whose message is gone."""
+    if task.stamp is None or task.seal is not None or view.state != State.SUCCEEDED:
+        return False
+    outcome = TaskRecords.decode(view.rows).outcome
+    return outcome is not None and has_seal(outcome.data)
 
 
 async def _read(
@@ -249,7 +260,7 @@ def status_of(task_id: str, sighting: TaskLookup, time_ms: int) -> TaskStatus:
     due_ms = sighting.due_ms
     records = sighting.records
     outcome = records.outcome if view.state in FINAL_STATES else None
-    progress = records.progress if outcome or view.state != State.EXPIRED else None
+    progress = records.progress if outcome or view.state not in FINAL_STATES else None
     history = _history(view, records, outcome)
     failed = next(
         (

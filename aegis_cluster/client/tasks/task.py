@@ -13,6 +13,7 @@ from aegis_cluster.basics.quantities import seconds_text
 from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.fixed_messages import frozen_payload
 from aegis_cluster.client.message import now_ms
+from aegis_cluster.client.subscriptions.job import CURRENT_JOB
 from aegis_cluster.client.tasks import cancelling, delayed, failed
 from aegis_cluster.client.tasks.calls import task_client_for_reading
 from aegis_cluster.client.tasks.ids import parse_id
@@ -32,6 +33,7 @@ from aegis_cluster.errors import (
     AegisError,
     OutcomeUnknown,
     RequestTimeout,
+    ResultExpired,
     ResultTimeout,
     TaskCancelled,
     TaskExpired,
@@ -100,7 +102,9 @@ class Task:
         timeout: None: wait without limit. The task goes on after a timeout.
 
         Raises `TaskFailed` with the error of the last attempt, `TaskCancelled`, `TaskExpired`,
-        `TaskNotFound`, and `ResultTimeout`.
+        `TaskNotFound`, `ResultTimeout`, and `ResultExpired` once `result_ttl` has passed. A task
+        that waits for one of its own queue lends its slot, and gets `Misuse` if a limit of the
+        queue would keep the other from starting.
         """
         view = (await self._until_final(timeout, with_details=False)).view
         outcome = TaskRecords.decode(view.rows).outcome
@@ -209,6 +213,8 @@ class Task:
                 break
             with suppress(TopicNotFound):
                 lookup = await look_up_task(calls, task, deadline)
+                if await failed.lacks_seal(calls, task, lookup, deadline):
+                    break
                 return calls, await with_expiry(self._session, calls, lookup, deadline)
         return None, unknown
 
@@ -217,6 +223,20 @@ class Task:
 
         with_details: also with its message, progress and attempts.
         """
+        job = CURRENT_JOB.get()
+        queue = None if job is None or job.has_ended else job.message.subscription
+        if job is None or queue is None or queue.runner is None or queue.topic != self.topic:
+            return await self._wait(timeout, with_details=with_details)
+        status = await self.status()
+        if status.is_final:
+            return await self._wait(timeout, with_details=with_details)
+        runner = queue.runner
+        if status.state != "running":
+            runner.check_wait(job, status.key)
+        async with runner.subtasks.waiting(job):
+            return await self._wait(timeout, with_details=with_details)
+
+    async def _wait(self, timeout: Timeout, *, with_details: bool) -> TaskLookup:
         try:
             if timeout is None:
                 return await self._watch(with_details=with_details)
@@ -285,6 +305,12 @@ class Task:
             if trace:
                 failure.add_note(f"In its worker:\n{trace.rstrip()}")
             return failure
+        if view.state == State.SUCCEEDED:
+            return ResultExpired(
+                f"The task {self.id} has succeeded, but its result is no longer kept. The queue"
+                " option result_ttl says for how long results are.",
+                id=self.id,
+            )
         if view.state == State.CANCELLED:
             return TaskCancelled(f"The task {self.id} was cancelled.", id=self.id)
         if view.state == State.EXPIRED:

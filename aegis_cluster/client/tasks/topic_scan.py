@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from aegis_cluster.client.connection.coordinators import ask_coordinator
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.record_reader import RecordReader
-from aegis_cluster.client.tasks.ids import id_at, id_named
 from aegis_cluster.limits import KIB
 from aegis_cluster.wire.messages.tasks import AskTasks, Candidates, ListOutcomes, ListTasks, State
 from aegis_cluster.wire.task_header import header_in
@@ -51,13 +50,6 @@ class TopicCursor(NamedTuple):
 
 
 Found = tuple[TopicCursor, "Record"]
-
-
-def id_of(topic: str, log: LogId, record: Record) -> str:
-    header = header_in(record.headers)
-    if header is not None and header.terms.name:
-        return id_named(topic, header.terms.name)
-    return id_at(topic, log, record.offset, record.timestamp_ms)
 
 
 class TopicScan:

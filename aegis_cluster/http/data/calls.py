@@ -50,6 +50,7 @@ STATUSES: Final[dict[type[Exception], int]] = {
     errors.MessageTooLarge: 413,
     errors.Throttled: 429,
     errors.DiskFull: 507,
+    errors.TopicFull: 507,
     errors.Unauthorized: 503,  # it is the gateway's key that a node does not accept
     errors.WrongCluster: 503,
     errors.Misuse: 400,

@@ -36,7 +36,7 @@ def consumer_metrics(found: ConsumerList) -> Iterator[Metric]:
     oldest = Metric("aegis_queue_oldest_task_seconds", "Age of the oldest task that is not done.")
     used = Metric(
         "aegis_queue_retention_used_ratio",
-        "Share of the retention that has passed for its oldest unfinished or failed task.",
+        "Age of its oldest unfinished or failed task, as a share of the retention.",
     )
     for observed in found.observed:
         consumer = summary_of(observed)

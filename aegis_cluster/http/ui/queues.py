@@ -146,7 +146,6 @@ async def describe(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Queue:
             "max_deliveries": config.max_deliveries,
             "strategy": config.strategy,
             "ordered": config.ordered,
-            "keep_unfinished": config.keep_unfinished,
             **{name: getattr(config, name) for name in LIMIT_OPTIONS if getattr(config, name)},
             **({"result_ttl": config.result_ttl} if queue.has_tasks else {}),
         },

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.subscriptions.providing import OpenedQueues
-from aegis_cluster.errors import AegisError
+from aegis_cluster.errors import AegisError, Misuse
 from aegis_cluster.integrations.celery.bindings import MAILBOXES, Binding, Bindings
 from aegis_cluster.integrations.celery.mailboxes import Mailbox, Mailboxes
 from aegis_cluster.integrations.celery.queues import TopicQueue
@@ -137,11 +137,9 @@ class Broker:
                 priority = envelope.priority(await self._highest_of(name, envelope, timeout))
                 await self._queue(name).put(envelope, priority, timeout)
         if not names and envelope.is_task:
-            log.warning(
-                "The task %s is dropped: no queue is bound to the exchange %r for the key %r.",
-                envelope.headers.get("id"),
-                exchange,
-                key,
+            raise Misuse(
+                f"The task {envelope.headers.get('id')} was not sent: no queue is bound to the"
+                f" exchange {exchange!r} for the key {key!r}. Add such a queue to task_queues."
             )
 
     async def _highest_of(self, name: str, envelope: Envelope, timeout: float | None) -> int:

@@ -40,7 +40,12 @@ from aegis_cluster.integrations.celery.envelope import (
 )
 from aegis_cluster.integrations.celery.revocations import Revocations
 from aegis_cluster.integrations.topics import ensure_topic, topic_exists
-from aegis_cluster.limits import MESSAGE_BYTES_MAX, MESSAGE_DELAY_MS_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
+from aegis_cluster.limits import (
+    MESSAGE_BYTES_MAX,
+    MESSAGE_DELAY_MS_MAX,
+    SUBSCRIPTION_IN_FLIGHT_MAX,
+    TASK_KEPT_MS_MAX,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -58,7 +63,7 @@ DELAY_MAX: Final = timedelta(milliseconds=MESSAGE_DELAY_MS_MAX, days=-1)
 """A worker holds a task for the rest of a longer delay."""
 DUE_KEY: Final = "due"
 """With a key of their own, due tasks take turns with other tasks of high priority."""
-BODY_KEPT_S: Final = 366 * 86_400
+BODY_KEPT_S: Final = TASK_KEPT_MS_MAX // 1000
 """How long the chunks of a large message are kept if no worker takes it."""
 AT_ONCE: Final = 1_000
 ARRIVAL_S: Final = 2.0
@@ -73,6 +78,7 @@ class TopicQueue:
     def __init__(
         self, engine: StreamingEngine, prefix: str, name: str, ack_timeout: Seconds | None = None
     ) -> None:
+        self.revocations = Revocations(engine, prefix)
         self._engine = engine
         self._ack_timeout = ack_timeout
         self._prefix = prefix
@@ -106,8 +112,7 @@ class TopicQueue:
         try:
             await self._store(body, priority, options)
         except MessageTooLarge:
-            ttl_s = BODY_KEPT_S + (0 if due is None else (to_ms(due) - now_ms()) // 1000)
-            reference = await self._large.split(uuid.uuid4().hex, body, ttl_s)
+            reference = await self._large.split(uuid.uuid4().hex, body, BODY_KEPT_S)
             await self._store(reference, priority, options)
 
     async def _store(self, body: bytes, priority: Priority, options: dict[str, Any]) -> None:
@@ -157,16 +162,20 @@ class TopicQueue:
         return envelope if body is envelope.body else envelope._replace(body=body)
 
     async def _is_revoked(self, envelope: Envelope, message: LeasedMessage) -> bool:
-        sent = str(message.headers.get(SENT_HEADER, ""))
         task_id = envelope.headers.get("id")
-        if not (sent.isdecimal() and isinstance(task_id, str)):
+        sent = str(message.headers.get(SENT_HEADER, ""))
+        if not (isinstance(task_id, str) and (sent or self.revocations.has_any)):
             return False
-        return await Revocations(self._engine, self._prefix).covers(task_id, int(sent))
+        assert message.timestamp is not None
+        sent_ms = int(sent) if sent.isdecimal() else to_ms(message.timestamp)
+        is_step = envelope.headers.get("parent_id") is not None
+        return await self.revocations.covers(task_id, None if is_step else sent_ms)
 
     def needs_opening(self, message: LeasedMessage) -> bool:
         """Whether `open_message` sends requests for it."""
         headers = message.headers
-        return IN_LINE_HEADER in headers or SENT_HEADER in headers or _is_reference(message)
+        is_delayed = IN_LINE_HEADER in headers or SENT_HEADER in headers
+        return is_delayed or self.revocations.has_any or _is_reference(message)
 
     async def discard_bodies(self, messages: Iterable[Message]) -> None:
         """Remove the chunks of large messages that are done."""
@@ -181,11 +190,6 @@ class TopicQueue:
             SUBSCRIPTION,
             max_deliveries=None,
             max_in_flight=SUBSCRIPTION_IN_FLIGHT_MAX,
-            # Skips messages that retention has deleted. A new queue keeps unfinished ones beyond
-            # the retention, and an existing one gets these settings.
-            lost="skip",
-            keep_unfinished="if_new",
-            on_mismatch="update",
             **options,
         )
         subscription.delivery.tracks_processing = False  # Celery keeps its messages across reads

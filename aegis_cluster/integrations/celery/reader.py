@@ -152,6 +152,7 @@ class QueueConsumer:
         self._held.update(zip(map(id, messages), messages, strict=True))
         self._unfetched_rank = min([NORMAL, *map(_rank_of, messages[-1:])])
         self._is_opening = True
+        await retry_transient(self._queue.revocations.look_for_any)
         await map_concurrently(self._open, filter(self._queue.needs_opening, messages))
         self._is_opening = False
         self._ready_at = self._loop.time()

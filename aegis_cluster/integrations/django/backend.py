@@ -22,7 +22,7 @@ import msgspec
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core import checks
-from django.db import DEFAULT_DB_ALIAS
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.tasks import Task, TaskResult, TaskResultStatus
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.base import TaskError
@@ -37,7 +37,7 @@ from aegis_cluster.basics import arguments
 from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.options import check_names, duration, invalid_option
 from aegis_cluster.client.session import ACTIVE_SANDBOXES
-from aegis_cluster.client.subscriptions.descriptions import RULE_OF
+from aegis_cluster.client.subscriptions.descriptions import RULE_OF, without_removed
 from aegis_cluster.client.subscriptions.providing import ensure_queue
 from aegis_cluster.client.tasks.planned import PlannedTask
 from aegis_cluster.errors import AegisError, ConfigError, UnsupportedVersion
@@ -62,8 +62,8 @@ OWN_OPTIONS: Final = (
 )  # fmt: skip
 WORKER_OPTIONS: Final = (
     "concurrency", "time_limit", "retry_delay", "max_retry_delay", "max_deliveries", "ack_timeout",
-    "max_in_flight", "lost", "on_mismatch", "limit", "rate_limit", "limit_per_key",
-    "rate_limit_per_key", "keep_unfinished",
+    "max_in_flight", "limit", "rate_limit", "limit_per_key",
+    "rate_limit_per_key",
 )  # fmt: skip
 RESULT_TTL: Final = duration(1, 3_650 * 86_400_000)
 QUEUE: Final = "django"
@@ -75,6 +75,11 @@ ID_BYTES: Final = 12
 # Django makes a backend for each thread, and under ASGI for each request.
 _engine_for: Final = cache(LazyEngine)
 _store_for: Final = lru_cache(TaskStore)
+
+
+def _is_database(alias: str) -> bool:
+    """A project without `DATABASES` gets a dummy, which refuses every query."""
+    return not connections.settings[alias]["ENGINE"].endswith(".dummy")
 
 
 class TaskBackend(BaseTaskBackend):
@@ -112,32 +117,41 @@ class TaskBackend(BaseTaskBackend):
         return _engine_for(self.bootstrap, request_timeout=self.options.get("request_timeout"))
 
     @property
-    def outbox(self) -> Outbox | None:
-        """None unless tasks commit with the transactions of a database. Raises `ConfigError`."""
-        if (database := self._outbox_database()) is None:
-            return None
-        return Outbox(self.engine, database, self.alias, self.provide)
+    def outboxes(self) -> list[Outbox]:
+        """The outbox of each database whose transactions may have tasks; the preferred first."""
+        if (first := self._outbox_database()) is None:
+            return []
+        is_named = isinstance(self.options.get("transactional"), str)
+        others = [] if is_named else [alias for alias in connections if alias != first]
+        usable = filter(_is_database, (first, *others))
+        return [Outbox(self.engine, alias, self.alias, self.provide) for alias in usable]
+
+    def _outbox_of_transaction(self) -> Outbox | None:
+        return next((outbox for outbox in self.outboxes if outbox.is_in_transaction), None)
+
+    def _in_outbox(self, task_id: str) -> tuple[Outbox, PlannedTask] | None:
+        found = ((outbox, outbox.find(task_id)) for outbox in self.outboxes)
+        return next(((outbox, task) for outbox, task in found if task is not None), None)
 
     def _outbox_database(self) -> str | None:
-        given = self.options.get("transactional", False)
+        given = self.options.get("transactional", True)
         if given is False:
             return None
         database = DEFAULT_DB_ALIAS if given is True else given
-        if not isinstance(database, str) or database not in settings.DATABASES:
+        if not isinstance(database, str) or database not in connections:
             raise invalid_option("transactional", given, "True, False, or an alias of DATABASES")
         return database
 
     def worker_options(self, queue: str) -> dict[str, Any]:
         """Return the options for the worker of a queue. Raises `ConfigError`."""
-        check_names(self.options, [*OWN_OPTIONS, *WORKER_OPTIONS])
+        check_names(without_removed(self.options), [*OWN_OPTIONS, *WORKER_OPTIONS])
         given = {name: value for name, value in self.options.items() if name in WORKER_OPTIONS}
         queue_options = arguments.instance(
             self._of_queues.get(queue, {}), dict, queue, "give a dict"
         )
+        queue_options = without_removed(queue_options)
         check_names(queue_options, [*WORKER_OPTIONS])
-        # An existing queue gets these settings, and a new one keeps unfinished tasks beyond
-        # retention.
-        return {"on_mismatch": "update", "keep_unfinished": "if_new", **given, **queue_options}
+        return given | queue_options
 
     @property
     def _of_queues(self) -> dict[str, Any]:
@@ -230,7 +244,7 @@ class TaskBackend(BaseTaskBackend):
         )
         task_options = options_of(task)
         terms = _terms(task_options, record, task_options.key_of(task, args, kwargs))
-        if (outbox := self.outbox) is not None and outbox.is_in_transaction:
+        if (outbox := self._outbox_of_transaction()) is not None:
             return self._enqueue_at_commit(outbox, task, record, terms)
         topic = self.topic_of(record.queue)
         name = secrets.token_urlsafe(ID_BYTES)
@@ -277,7 +291,8 @@ class TaskBackend(BaseTaskBackend):
         """Cancel a task that is deferred, waiting or running, which makes it `FAILED`. Returns
         False if it has finished in another way. Raises `TaskResultDoesNotExist`."""
         result_id = str(result_id)
-        if (outbox := self.outbox) is not None and (planned := outbox.find(result_id)):
+        if self.load(result_id) is None and (waiting := self._in_outbox(result_id)):
+            outbox, planned = waiting
             if outbox.withdraw(planned):
                 return True
             outbox.send(planned)
@@ -304,7 +319,7 @@ class TaskBackend(BaseTaskBackend):
     def cancel_tasks(self, *, key: object) -> int:
         """Cancel the unfinished tasks with this key in all queues, and return their number."""
         withdrawn = 0
-        if (outbox := self.outbox) is not None:
+        for outbox in self.outboxes:
             for planned in outbox.tasks():
                 if planned.key != str(key).encode():
                     continue
@@ -331,10 +346,11 @@ class TaskBackend(BaseTaskBackend):
         to the legacy store, under the id in the message."""
         if not is_unicode(task_id):
             return None
-        if (outbox := self.outbox) is not None and (planned := outbox.find(task_id)):
+        if (record := self.load(task_id)) is None and (waiting := self._in_outbox(task_id)):
+            _, planned = waiting
             sent = msgspec.convert(decode_payload(planned.value, planned.headers), TaskRecord)
             return msgspec.structs.replace(sent, id=task_id)
-        record = self.load(task_id)
+        record = record or self.load(task_id)  # it may have left the outbox meanwhile
         is_untouched = record is None or not (record.worker_ids or record.finished_at)
         lacks_value = record and record.status == "SUCCESSFUL" and record.return_value is None
         if not is_legacy(task_id) and (is_untouched or lacks_value):
@@ -357,7 +373,7 @@ class TaskBackend(BaseTaskBackend):
         queue = topic.removeprefix(f"{self.prefix}.")
         if portal.run(ensure_topic(engine, topic, timeout)) and queue != DEAD:
             options = self.queue_options(queue)
-            stored = {name: options[name] for name in options.keys() & {*RULE_OF, "on_mismatch"}}
+            stored = {name: options[name] for name in options.keys() & RULE_OF.keys()}
             subscription = engine.persistent_subscription(topic, QUEUE, **stored)
             portal.run(ensure_queue(subscription, timeout))
 

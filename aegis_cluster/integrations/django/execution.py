@@ -73,15 +73,15 @@ class Executor:
             raise ConfigError("QUEUES is empty, which allows any name. Name each with --queue.")
         dead, *topics = map(backend.topic_of, (DEAD, *queues))
         # With a test's in-process broker (a sandbox), every commit sends its tasks.
-        outbox = None if ACTIVE_SANDBOXES else backend.outbox
+        outboxes = [] if ACTIVE_SANDBOXES else backend.outboxes
         return [
             *(
                 Worker(topic, QUEUE, self.run, type=TaskRecord, **backend.queue_options(queue))
                 for queue, topic in zip(queues, topics, strict=True)
             ),
-            Worker(dead, QUEUE, self.report_dead_letter, lost="skip"),
+            Worker(dead, QUEUE, self.report_dead_letter),
             *(schedule for schedule in backend.schedules() if schedule.topic in topics),
-            *(() if outbox is None else (outbox.send_leftovers,)),
+            *(outbox.send_leftovers for outbox in outboxes),
         ]
 
     def run(self, job: Any) -> None:

@@ -112,7 +112,9 @@ class Outbox:
     @property
     def is_in_transaction(self) -> bool:
         connection = db.connections[self._database]
-        return bool(connection.in_atomic_block or not connection.get_autocommit())
+        if connection.connection is None:  # asking would connect
+            return not connection.settings_dict["AUTOCOMMIT"]
+        return bool(connection.in_atomic_block or not connection.autocommit)
 
     def add(self, task: PlannedTask, then: Callable[[], object]) -> None:
         """Insert a task in the open transaction. Raises `MessageTooLarge`.

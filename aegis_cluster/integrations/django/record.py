@@ -57,7 +57,7 @@ class TaskRecord(msgspec.Struct, omit_defaults=True):
 def record_of(status: TaskStatus, prefix: str) -> TaskRecord | None:
     """Return None for a task that is unknown, no longer kept, or not of this backend."""
     topic = status.id.partition(":")[0]
-    is_forgotten = status.state == "expired" and status.finished_at is None
+    is_forgotten = status.is_final and status.state != "failed" and status.finished_at is None
     if status.state == "unknown" or is_forgotten or not topic.startswith(f"{prefix}."):
         return None
     try:

@@ -69,11 +69,10 @@ class GroupGrowth:
         With `auto.offset.reset=latest`, it would skip what they have got since."""
         before = None if self.seen is None else self.seen.get(info.name)
         known = before.growth.boundaries if before else ()
-        for boundary in info.growth.boundaries:
-            is_news = self.seen is not None and boundary not in known
-            if is_news or any(positions.get(n, end + 1) <= end for n, end in enumerate(boundary)):
-                return [n for n in range(len(boundary), len(info.partitions)) if n not in positions]
-        return []
+        news = [len(it) for it in info.growth.boundaries if it not in known]
+        firsts = [*([] if self.seen is None else news), info.growth.first_added_after(positions)]
+        first = min(filter(None, firsts), default=len(info.partitions))
+        return [n for n in range(first, len(info.partitions)) if n not in positions]
 
     def limit(self, info: TopicInfo, positions: Mapping[int, int], now: float) -> int | None:
         """Return the number of partitions that the group may read; None: all."""
@@ -174,6 +173,11 @@ class GrownTopics:
                 by_topic.setdefault(topic, {})[number] = position.offset
         limits = {}
         growth.unread = set()
+        if growth.seen is not None and grown is not growth.seen:
+            # Members that have committed nothing yet would skip to the end, too.
+            for topic in (await self._assigned_topics(group) & grown.keys()) - by_topic.keys():
+                if lacking := growth.lacks_start(grown[topic], {}):
+                    await self._commit_starts(group, grown[topic], lacking)
         for topic, positions in by_topic.items():
             info = grown[topic]
             added = range(len(info.growth.boundaries[0]), len(info.partitions))
@@ -183,6 +187,13 @@ class GrownTopics:
             if (limit := growth.limit(info, positions, cluster.now())) is not None:
                 limits[topic] = limit
         growth.seen, growth.limits, growth.checked_at = grown, limits, cluster.now()
+
+    async def _assigned_topics(self, group: str) -> set[str]:
+        def topics_of(host: GroupHost, _: object) -> set[str]:
+            rows = map(host.group.row_of, host.group.members.values())
+            return {topic for row in rows for topic in (*row.topics, *row.assigned)}
+
+        return await self._gateway.state(GroupHosts).ask(group, topics_of)
 
     async def _commit_starts(self, group: str, info: TopicInfo, numbers: list[int]) -> None:
         rows = tuple(

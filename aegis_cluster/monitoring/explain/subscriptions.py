@@ -115,12 +115,11 @@ def _lost(observed: ObservedSubscription) -> Iterator[Finding]:
     state = observed.state
     if state.lost:
         waiting = state.lost - state.skipped
-        skip = " A consumer with lost='skip' skips them; parked ones after a replay."
         yield Finding(
             "lost",
-            f"Retention has removed {pluralize(state.lost, 'message')} that the {observed.label}"
+            f"The {observed.label} has lost {pluralize(state.lost, 'message')} that it"
             f" had not handled; {state.skipped:,} of them {is_or_are(state.skipped)} skipped.",
-            f"Raise the retention of {state.topic}.{skip if waiting else ''}",
+            f"Find out who has deleted records of {state.topic}, and publish them again.",
             blocks=waiting > state.parked,
         )
 

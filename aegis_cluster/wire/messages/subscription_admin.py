@@ -354,24 +354,26 @@ class ListSubscriptions(ListRequest[ListedSubscriptions]):
 
 
 class AgedLog(Message):
-    """A log with records that are older than its retention.
+    """A log with records that retention or compaction would remove.
 
     start: its first offset.
+    is_full: it refuses new messages, since what queues need has reached its limit of size.
     """
 
     topic: TopicName
     log: Log
     start: Number
+    is_full: bool = False
 
 
 class RetentionHolds(Message):
     """The lowest offset that a queue still needs, for each log that has one.
 
-    workflows: the lowest that its workflows need, which also holds against a limit of size.
+    by_size: the same again. Nodes of release 0.7 let only these hold against a limit of size.
     """
 
     lowest: tuple[StartOffset, ...]
-    workflows: tuple[StartOffset, ...] = ()
+    by_size: tuple[StartOffset, ...] = ()
 
 
 class AskRetentionHolds(ListRequest[RetentionHolds]):

@@ -78,7 +78,7 @@ class QueueSettings(Message):
     dead_letter: a topic, or empty.
     strategy: `round_robin` or `pinned`. The limits are 0 or "" if there are none; see
         `versions.TASKS`.
-    keep_unfinished, paused: see `versions.QUEUE_CONTROLS`.
+    keep_unfinished: only nodes of release 0.7 need it to keep unfinished messages.
     """
 
     ack_timeout_ms: Annotated[int, Meta(ge=ACK_TIMEOUT_MS_MIN, le=ACK_TIMEOUT_MS_MAX)]
@@ -113,7 +113,6 @@ class StoredQueueSettings(NamedTuple):
         parked.
     ordered: messages with the same key are handled one after the other.
     limit, rate_limit: for the whole queue; 0 and "" mean none.
-    keep_unfinished: retention by age spares what the queue still needs.
     paused: no message is delivered.
     """
 
@@ -194,6 +193,7 @@ class OpenSubscription(SubscriptionRequest[OpenReply]):
     changed: the rules that `update` changes; by default all that release 0.4 has.
     definition: stored with the new or changed rules; "" keeps the present one. Clients before
         release 0.7 send none.
+    resumes: a new subscription leaves out what a deleted one of this name had finished.
     """
 
     api = Api.SUBSCRIPTION_OPEN
@@ -204,6 +204,7 @@ class OpenSubscription(SubscriptionRequest[OpenReply]):
     given: bool
     changed: tuple[ShortText, ...] | UnsetType = UNSET
     definition: DefinitionText | UnsetType = UNSET
+    resumes: bool | UnsetType = UNSET
 
     def sets(self, rule: str) -> bool:
         """Whether the request's value of this rule may be stored."""

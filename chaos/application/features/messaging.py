@@ -69,7 +69,6 @@ class Queue(Feature):
         "--consumer --topic orders --queue packers --dead-letter dead",
         "--producer --topic parcels",
     )
-    lost = "raise"
 
     async def run(self, engine: StreamingEngine) -> None:
         async def pack(job: LeasedMessage) -> None:
@@ -81,7 +80,7 @@ class Queue(Feature):
                 await engine.publish("parcels", job.payload)
 
         options: Any = {"ack_timeout": "3s", "retry_delay": 0.1, "dead_letter": "dead"}
-        await Worker("orders", "packers", pack, **options | {"lost": self.lost}).run(engine)
+        await Worker("orders", "packers", pack, **options).run(engine)
 
     def result(self) -> Iterable[ResultRow]:
         return {(number, end) for end in self.topics for number in self.cluster.payloads(end)}
@@ -91,10 +90,6 @@ class Queue(Feature):
 
     def reset(self) -> None:
         self.aegis("queue reset orders packers --to earliest")
-
-    def stop(self) -> None:
-        super().stop()
-        self.lost = "raise"  # the operator has accepted one loss, and must hear of the next
 
 
 class Transactions(Feature):

@@ -149,7 +149,8 @@ def test_a_call_without_await_fails_its_job_each_time(call, world):
             engine.publish("jobs", job.payload)
 
         await work_off(jobs, plain if call == "publish" else handle)
-        return [f".{call}() without `await`" in parked.reason for parked in await jobs.parked()]
+        says = "nothing awaits it" if call == "publish" else f".{call}() without `await`"
+        return [says in parked.reason for parked in await jobs.parked()]
 
     assert with_jobs(world, [1, 2], work, max_deliveries=1) == [True, True] * (call != "sleep")
 

@@ -257,21 +257,6 @@ def test_jobs_that_kill_their_worker_take_no_others_along(world, tries):
     assert all("its worker died" in letter.error for letter in letters)
 
 
-def test_a_delay_beyond_the_retention_is_shortened(world):
-    tries = []
-
-    async def handle(job):
-        tries.append(job.delivery_count)
-        assert job.delivery_count == 2
-
-    async def work(engine, jobs):
-        await engine.alter_topic("jobs", retention="20s")
-        await work_off(jobs, handle, retry_delay="1h")
-
-    with_jobs(world, [1], work, ack_timeout="1h")
-    assert tries == [1, 2]
-
-
 def test_the_end_of_the_queue_ends_the_worker_with_the_reason(world):
     async def work(_, jobs):
         task = asyncio.create_task(jobs.run(id))

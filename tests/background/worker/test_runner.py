@@ -17,7 +17,7 @@ from aegis_cluster.client.subscriptions import runner
 from aegis_cluster.client.subscriptions.job_terms import RunConfig
 from aegis_cluster.client.subscriptions.runner import WATCHER, Runner
 from aegis_cluster.client.subscriptions.settling import ACK, EXTEND
-from aegis_cluster.errors import ConfigError, LockLost, Unavailable
+from aegis_cluster.errors import LockLost, Unavailable
 from tests.places import run_simulated
 
 LIMIT_S = 4
@@ -267,12 +267,6 @@ def test_a_result_that_cannot_be_stored_is_logged(call, error, has_settled, warn
     queue = Queue([Script(fails=call == "nack"), Script()], **{call: [error("Why.")]})
     queue.play(meanwhile=settle)
     assert (caplog.messages[-1], queue.events[1][-1]) == (warning, (2, "ack"))
-
-
-def test_a_delay_that_is_too_long_becomes_half_of_the_longest():
-    queue = Queue([Script(fails=True)], nack=[ConfigError("Too long.", at_most=2)])
-    queue.play()
-    assert [event[2] for event in queue.events[0][1:]] == [3, 1]
 
 
 def test_the_first_unexpected_error_ends_the_worker_after_its_other_jobs():

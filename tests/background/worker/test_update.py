@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from aegis_cluster import ConfigError, Misuse, PersistentConfig, sync
+from aegis_cluster import Misuse, PersistentConfig, sync
 from aegis_cluster.cli.app import run as aegis
 from tests.places import SimulatedCluster
 
@@ -33,7 +33,7 @@ def changed(world):
 def test_simultaneous_updates_keep_each_other_and_the_rest(changed):
     async def change(queue):
         await asyncio.gather(queue().update(max_deliveries=None), queue().update(strategy="pinned"))
-        for wrong in ({}, {"lost": "skip"}):
+        for wrong in ({}, {"max_in_flight": 3}):
             with pytest.raises(Misuse):
                 await queue().update(**wrong)
 
@@ -42,11 +42,9 @@ def test_simultaneous_updates_keep_each_other_and_the_rest(changed):
     )
 
 
-def test_a_deployment_compares_and_changes_only_what_it_names(changed):
+def test_a_deployment_changes_only_what_it_names(changed):
     async def change(queue):
-        with pytest.raises(ConfigError, match=r"options: max_deliveries is 5 and not 7\."):
-            await queue(max_deliveries=7, ordered=True).poll()
-        async with queue(lost="skip"), queue(max_deliveries=7, on_mismatch="update"):
+        async with queue(), queue(max_deliveries=7, ordered=True):
             pass
 
     assert changed(change) == PersistentConfig(**FIRST, max_deliveries=7).rules

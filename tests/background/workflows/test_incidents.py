@@ -368,7 +368,7 @@ def test_a_year_passes_with_short_retention_and_a_failover_each_month():
     with simulated(nodes=3) as world, world.scheduler.surroundings:
         life = Life(world, StoreLimits())
         life.do(begin)
-        options = {"keep_unfinished": False, "result_ttl": "1h"}
+        options = {"result_ttl": "1h"}
         life.connect("worker").program.start(work(world, flow, **options))
         for month in range(12):
             life.do(other_task)

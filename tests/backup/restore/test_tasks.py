@@ -10,7 +10,7 @@ def test_a_pause_and_a_hold_go_on_after_a_restore(orders):
     with orders.open(orders.old) as engine:
         engine.create_topic("jobs", partitions=1)
         engine.publish_many("jobs", ["done", "waits"])
-        with engine.persistent_subscription("jobs", "workers", keep_unfinished=True) as jobs:
+        with engine.persistent_subscription("jobs", "workers") as jobs:
             next(jobs).ack()
             jobs.pause()
         engine.backup(orders.backups)

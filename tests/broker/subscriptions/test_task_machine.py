@@ -11,7 +11,6 @@ import pytest
 from aegis_cluster.broker.subscriptions.tasks.claims import Claims
 from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
 from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine
-from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
 from aegis_cluster.wire.messages.tasks import NamedTask
 from tests.broker.subscriptions.task_model import OPERATIONS, OPTIONS, ToyCluster
 from tests.planted import assert_found, fails, replacing
@@ -137,7 +136,6 @@ MISTAKES = [
     (TaskMachine, "restart", nothing, "delayed", "two tasks wait"),
     (TaskMachine, "_forbid", nothing, "dismissed", "wrong state|cancelled task is delivered"),
     (TaskMachine, "_is_removed", nothing, "waiting", "wrong state"),
-    (TaskTable, "purge_of", nothing, "waiting", "wrong state"),
     (Claims, "is_blocked", nothing, "running", "at the same time"),
     (NamedTask, "expires_in_ms", property(lambda task: task.lapses_ms), "waiting", "its time"),
     (Lookup, "is_complete", lambda *_: True, None, "wrong state|stored twice"),

@@ -13,7 +13,7 @@ from itertools import islice
 
 import pytest
 
-from aegis_cluster import Message, TopicPartition, sync
+from aegis_cluster import Message, Misuse, TopicPartition, sync
 from aegis_cluster.client.read.buffer import ReadBuffer
 from aegis_cluster.event import Event
 from tests.engine.members import fill, until
@@ -102,7 +102,7 @@ def test_a_handler_that_only_sets_a_flag_interrupts_nothing(engine, group):
 
 
 @pytest.mark.parametrize("is_shown", [False, True], ids=["caught", "in a notebook"])
-def test_reading_on_skips_a_failed_message_only_if_the_error_was_caught(
+def test_reading_on_after_an_error_delivers_the_whole_list_again(
     engine, group, monkeypatch, is_shown
 ):
     with engine.subscribe("t", group=group, start="earliest") as subscriber:
@@ -112,7 +112,7 @@ def test_reading_on_skips_a_failed_message_only_if_the_error_was_caught(
         except ZeroDivisionError as error:
             if is_shown:
                 monkeypatch.setattr(sys, "last_value", error, raising=False)
-        assert payloads(subscriber.poll()) == ([0, 1, 2, 3, 4] if is_shown else [3, 4])
+        assert payloads(subscriber.poll()) == [0, 1, 2, 3, 4]
 
 
 ENDS = """
@@ -267,9 +267,7 @@ def test_unreached_messages_of_a_queue_have_had_no_attempt(engine_run, topic):
 
 @in_simulated_time
 @pytest.mark.parametrize("wait_s", [0, 40], ids=["at the end", "while it runs"])
-def test_exactly_once_without_a_transaction_gets_a_warning(
-    engine_run, topic, group, caplog, wait_s
-):
+def test_exactly_once_without_a_transaction_is_refused(engine_run, topic, group, wait_s):
     async def work(engine):
         await fill(engine, topic, 3)
         options = {"group": group, "start": "earliest", "delivery_mode": "exactly_once"}
@@ -277,10 +275,10 @@ def test_exactly_once_without_a_transaction_gets_a_warning(
             assert payloads(await subscriber.poll()) == [0, 1, 2]
             await subscriber.poll(timeout=wait_s)
             await subscriber.poll(timeout=0)
-            assert ("send_offsets" in caplog.text) == bool(wait_s)
+            assert not wait_s
 
-    engine_run(work)
-    assert caplog.text.count("send_offsets") == 1
+    with pytest.raises(Misuse, match="send_offsets"):
+        engine_run(work)
 
 
 def test_an_interrupted_event_comes_again_without_the_programs_changes(engine):

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from datetime import timedelta
 
 import pytest
 
 from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
-from aegis_cluster.errors import RequestTimeout, SubscriptionNotFound
+from aegis_cluster.errors import Misuse, RequestTimeout, SubscriptionNotFound
 from aegis_cluster.integrations.celery import queues
 from aegis_cluster.integrations.celery.broker import Broker
 from aegis_cluster.integrations.celery.envelope import Envelope
@@ -300,22 +299,27 @@ def test_an_eta_waits_in_the_cluster_and_arrives_once(place, run):
         assert run(arrived) == names
 
 
-def test_a_revocation_lasts_until_its_task_is_due(place, run, monkeypatch):
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_a_revocation_lasts_until_its_task_is_due(place, run, monkeypatch, serializer):
     from celery.worker import state
+    from kombu.serialization import dumps
 
     def delayed(name):
         return task(name, id=name, eta=(from_ms(now_ms()) + timedelta(days=30)).isoformat())
 
     async def revoke(broker):
-        await send(broker, "backlog")  # so the others first wait in line
+        await broker.publish("", "q", task("backlog", id="backlog"))  # the others wait in line
         for name in ("revoked", "kept"):
             await broker.publish("", "q", delayed(name))
-        command = {"method": "revoke", "arguments": {"task_id": ["revoked", "reused"]}}
-        await broker.publish(
-            "celery.pidbox", "", Envelope(json.dumps(command).encode(), None, None, {}, {})
-        )
-        await asyncio.sleep(1)
-        await broker.publish("", "q", delayed("reused"))
+        ids = ["backlog", "revoked", "reused", "step"]
+        command = {"method": "revoke", "arguments": {"task_id": ids}}
+        kind, encoding, body = dumps(command, serializer)
+        body = body.encode() if isinstance(body, str) else body
+        await broker.publish("celery.pidbox", "", Envelope(body, kind, encoding, {}, {}))
+
+    async def send_later(broker):
+        await broker.publish("", "q", task("reused", id="reused"))
+        await broker.publish("", "q", task("step", id="step", parent_id="kept"))
 
     async def arrived(broker):
         consumer = await Consumer(9).start(broker, "q")
@@ -327,9 +331,11 @@ def test_a_revocation_lasts_until_its_task_is_due(place, run, monkeypatch):
 
     monkeypatch.setattr(state, "revoked", set())
     run(revoke)
-    assert (run(arrived), state.revoked) == (["backlog"], set())
+    assert (run(arrived), state.revoked) == (["backlog"], {"backlog"})
     place.world.scheduler.skip(31 * 86_400 * SECOND)
-    assert (run(arrived), state.revoked) == (["kept", "reused", "revoked"], {"revoked"})
+    run(send_later)
+    assert run(arrived) == ["kept", "reused", "revoked", "step"]
+    assert state.revoked == {"backlog", "revoked", "step"}
 
 
 def test_a_purge_takes_delayed_tasks_and_spares_running_ones(run):
@@ -398,7 +404,7 @@ def test_urgent_tasks_overtake(run):
     run(work)
 
 
-def test_a_sender_follows_the_bindings_of_other_processes(place, caplog):
+def test_a_sender_follows_the_bindings_of_other_processes(place):
     async def work():
         async with place.new_engine() as first, place.new_engine() as other:
             worker, sender = Broker(first, "celery"), Broker(other, "celery")
@@ -413,17 +419,17 @@ def test_a_sender_follows_the_bindings_of_other_processes(place, caplog):
             consumer = await Consumer(9).start(worker, "images", "shared", "bcast")
             for exchange, key in (
                 ("feeds", "image.png"),
-                ("feeds", "text"),
                 ("direct", "key"),
                 ("all", "any"),
             ):
                 await sender.publish(exchange, key, task(key, id=key))
             await worker.unbind("images", "feeds", "image.#")
-            await sender.publish("feeds", "image.gif", task("gif", id="gif"))
+            for key in ("text", "image.gif"):
+                with pytest.raises(Misuse, match="no queue is bound"):
+                    await sender.publish("feeds", key, task(key, id=key))
             await asyncio.sleep(3)
             return sorted(consumer.seen), await first.list_topics()
 
     seen, topics = place.run(work())
     assert seen == ["any", "image.png", "key"]
     assert topics == ["celery._bindings", "celery._exchange.all", "celery.images", "celery.shared"]
-    assert [line.split()[2] for line in caplog.messages if "is dropped" in line] == ["text", "gif"]

@@ -32,7 +32,7 @@ settings.configure(
         "default": {
             "BACKEND": "aegis_cluster.integrations.django.TaskBackend",
             "QUEUES": ["default", "idle"],
-            "OPTIONS": {"bootstrap": "./data", "transactional": True},
+            "OPTIONS": {"bootstrap": "./data"},
         }
     },
 )
@@ -64,7 +64,7 @@ def die_at(moment):
 
 
 def rows():
-    return list(default_task_backend.outbox.tasks())
+    return list(default_task_backend.outboxes[0].tasks())
 
 
 def run_until(*results):

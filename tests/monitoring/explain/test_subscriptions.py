@@ -65,13 +65,13 @@ CASES = {
         ["limit_new"],
         ["'new' is reached"],
     ),
-    "lost": (observed(lost=3, skipped=1), ["lost"], ["removed 3 messages", "1 of them is skipped"]),
+    "lost": (observed(lost=3, skipped=1), ["lost"], ["lost 3 messages", "1 of them is skipped"]),
     "lost without consumers": (
         observed(replace(OPEN, log_start=43), lost=3, consumers=(), held=0),
         ["lost", "no_consumers"],
-        ["removed 3 messages", "2 messages wait"],
+        ["lost 3 messages", "2 messages wait"],
     ),
-    "lost and skipped": (observed(lost=3, skipped=3), ["moves", "lost"], ["removed 3 messages"]),
+    "lost and skipped": (observed(lost=3, skipped=3), ["moves", "lost"], ["lost 3 messages"]),
     "delayed": (
         observed(delayed=1, to_bury=1),
         ["moves", "delayed", "to_bury"],

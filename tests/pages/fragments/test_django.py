@@ -46,7 +46,6 @@ def test_a_project_passes_its_tests_and_runs_workers(tmp_path, engine):
     assert "Found 3 test" in output_of(tmp_path, DJANGO6_PYTHON, "manage.py", "test")
 
     append("settings", fragment("guides/django", '"schedules"'))
-    append("settings", fragment("guides/django", '"transactional"'))
     append("jobs", "from aegis_cluster import Worker", "jobs = Worker('jobs', 'all', lambda _: 7)")
     output_of(tmp_path, DJANGO6_PYTHON, "manage.py", "migrate")
     engine.create_topic("jobs")

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.broker.subscriptions.commands import AttemptFailure as LetterFailure
 from aegis_cluster.broker.subscriptions.commands import RecordFailure
+from aegis_cluster.broker.subscriptions.settling import add_runs
 from aegis_cluster.broker.subscriptions.tasks.machine import NOT_DELIVERED, SETTLED, TaskSnapshot
-from aegis_cluster.limits import TASK_FAILURE_KEPT_MS, TASK_KEPT_MS_MAX, TASK_RESULT_MS_DEFAULT
+from aegis_cluster.limits import TASK_KEPT_MS_MAX, TASK_RESULT_MS_DEFAULT
 from aegis_cluster.wire.messages.subscriptions import (
     COMPACTED_AWAY,
     LOST,
@@ -50,13 +51,6 @@ class Deliveries:
     @property
     def result_ttl_ms(self) -> int:
         return self.state.rules.result_ttl_ms
-
-    @property
-    def failure_kept_ms(self) -> int:
-        """How long a failure is kept if nobody resolves it."""
-        rules = self.state.rules
-        limit_ms = TASK_KEPT_MS_MAX if rules.keep_unfinished else TASK_FAILURE_KEPT_MS
-        return max(limit_ms, rules.result_ttl_ms)
 
     @property
     def has_lost(self) -> bool:
@@ -130,10 +124,13 @@ def finish_deliveries(
         progress = state.of(log)
         position = (log, offset)
         delivery = progress.open.get(offset)
+        mark = None if delivery is None else marks.get((log, offset, delivery.count))
+        if mark is not None and mark.kind == "ack" and not mark.reason:
+            # Plain messages count too, so that they leave no gaps between the ranges.
+            add_runs(machine.effects.succeeded, log, (offset,))
         # Clients of release 0.5 replay a dead letter without the task options in `key`.
         if delivery is None or not (is_task(delivery.key) or progress.is_replayed(offset)):
             continue
-        mark = marks.get((log, offset, delivery.count))
         key = key_at(log, offset)
         attempts = dispatcher.deliveries(log, offset)
         worker, started_ms = ("", 0) if lock is None else workers[lock]
@@ -151,7 +148,7 @@ def finish_deliveries(
         elif position in parked or dispatcher.needs_dead_letter(log, offset):
             error = dispatcher.failure_of(log, offset).error
             why = _failure(mark, error or parked.get(position)).encode()
-            result = Outcome(key, now_ms, queue.failure_kept_ms, State.FAILED, *ran, why)
+            result = Outcome(key, now_ms, TASK_KEPT_MS_MAX, State.FAILED, *ran, why)
             machine.note_uncounted(position, delivery.count - attempts)
             if position not in parked and not (mark and mark.reason):
                 failure = LetterFailure(error if mark is None else "")

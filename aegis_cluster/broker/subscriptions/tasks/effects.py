@@ -19,6 +19,7 @@ class Effects:
     """The results of one decision.
 
     cancelled: the tasks that may never begin from now on.
+    succeeded: the messages whose handlers have returned.
     dropped: the tasks that the queue has to settle, or to take from their workers.
     schedules: the delayed messages of new tasks.
     workflows: the changed ones; None for one that is removed.
@@ -27,6 +28,7 @@ class Effects:
     claims: ClaimChanges  # of the locks that tasks have on their unique names
     records: list[TaskRecord] = field(default_factory=list)
     cancelled: list[OffsetRun] = field(default_factory=list)
+    succeeded: list[OffsetRun] = field(default_factory=list)
     purge: Purge | None = None
     dropped: list[Position] = field(default_factory=list)
     schedules: list[bytes] = field(default_factory=list)

@@ -208,6 +208,8 @@ class TaskMachine:
                 return queued
         if outcome is not None:
             return TaskSnapshot(outcome.state, outcome.attempts)
+        if queued.state is not State.FAILED and self._table.has_succeeded(*position):
+            return TaskSnapshot(State.SUCCEEDED)
         if queued.state in UNFINISHED and self._is_removed(position):
             return TaskSnapshot(State.EXPIRED, queued.attempts)
         return queued
@@ -217,12 +219,13 @@ class TaskMachine:
             return TaskSnapshot(outcome.state, outcome.attempts)
         purge = self._table.purge_of(*position)
         if purge is None or self._age_of(purge.time_ms) >= purge.keep_ms:
-            return TaskSnapshot(State.EXPIRED)
+            return TaskSnapshot(State.CANCELLED)
         implied = Outcome(key_at(*position), purge.time_ms, purge.keep_ms, State.CANCELLED)
         return TaskSnapshot(State.CANCELLED, implied=implied)
 
     def _in_queue(self, position: Position) -> TaskSnapshot:
-        if self._table.finished and position[1] in self._table.inherited.get(position[0], ()):
+        finished = self._table.finished if self._queue is None else self._table.inherited
+        if finished and position[1] in finished.get(position[0], ()):
             return SETTLED
         return NOT_DELIVERED if self._queue is None else self._queue.status_of(position)
 

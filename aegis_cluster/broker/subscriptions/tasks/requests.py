@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from aegis_cluster.broker.delayed import checks
 from aegis_cluster.broker.records.produce import check_takes_messages
+from aegis_cluster.broker.replica.admission import topic_full_error
 from aegis_cluster.broker.subscriptions.commands import InheritFromQueue, TaskTableState, key_of
 from aegis_cluster.broker.subscriptions.tasks import listing, transfer, values
 from aegis_cluster.broker.subscriptions.tasks.machine import keys_for_enqueue
@@ -129,6 +130,7 @@ class TaskRequests:
         coordinator, manager = self.manager_for(request)
         if not manager.is_written:
             coordinator.append_for(manager, [])
+        coordinator.await_queue(manager)
         manager.answer(exchange, EmptyReply())
 
     def _bind(self, exchange: Exchange, request: messages.BindTasks) -> None:
@@ -137,7 +139,9 @@ class TaskRequests:
         queue = coordinator.queue_of(manager)
         handler = request.handler
         is_renamed = request.is_new and handler == table.handler != ""
-        succeeds = is_renamed and (queue is None or not coordinator.is_in_use(queue))
+        succeeds = request.is_new and (
+            queue is None or (is_renamed and not coordinator.is_in_use(queue))
+        )
         if not (manager.is_written or request.creates):
             manager.answer(exchange, messages.TaskTableOwner(name=""))
         elif request.name == request.queue:
@@ -149,17 +153,17 @@ class TaskRequests:
             elif not manager.is_written:
                 coordinator.append_for(manager, [])
             manager.answer(exchange, messages.TaskTableOwner(name=request.name))
-        elif not succeeds and (queue is not None or request.is_new):
+        elif not succeeds and queue is not None:
             if not manager.is_written:
                 coordinator.append_for(manager, [])
             manager.answer(exchange, messages.TaskTableOwner(name=request.name))
         else:
             if succeeds and queue is not None:
-                coordinator.note_finished(manager, queue.state.settled_runs())
+                coordinator.hand_over(manager, queue)
             elif not succeeds:
-                coordinator.note_finished(manager, [])
-            if succeeds:
-                text = "The queue %s has the handler of %s, and goes on where that has stopped."
+                coordinator.note_finished(manager, None)
+            if succeeds and manager.key.name:
+                text = "The queue %s goes on where %s has stopped."
                 logger.warning(text, request.queue, manager.key)
             transfer.leave(coordinator, manager, request.queue)
             send = partial(transfer.send, self._env, self._rows, coordinator, manager)
@@ -187,8 +191,10 @@ class TaskRequests:
         )
 
     def _enqueue(self, exchange: Exchange, request: messages.EnqueueTasks) -> None:
-        self.manager_for(request)
+        coordinator, _ = self.manager_for(request)
         self.check_schedules(request.topic, self._blobs(exchange, len(request.tasks)))
+        if coordinator.full_logs.has_any(coordinator.logs_of(request.topic), coordinator.now_ms):
+            raise topic_full_error(request.topic)
         self._store(exchange, request)
 
     def _store(self, exchange: Exchange, request: messages.EnqueueTasks) -> None:
@@ -196,6 +202,7 @@ class TaskRequests:
         coordinator, manager = self.manager_for(request)
         schedules = self._blobs(exchange, len(request.tasks))
         self.check_outbox(coordinator)
+        coordinator.await_queue(manager)
 
         def enqueue(lookup: Lookup) -> None:
             # The state machine decides one request, and collects the changes in `effects`.

@@ -42,7 +42,13 @@ from aegis_cluster.wire.messages.tasks import State, is_history
 from aegis_cluster.wire.task_records import Outcome
 
 if TYPE_CHECKING:
-    from aegis_cluster.broker.subscriptions.commands import Key, Purge, TaskCommand
+    from aegis_cluster.broker.subscriptions.commands import (
+        InheritedFailure,
+        Key,
+        OffsetRun,
+        Purge,
+        TaskCommand,
+    )
     from aegis_cluster.broker.subscriptions.tasks.effects import Effects
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.tasks import TaskRow
@@ -94,6 +100,14 @@ def _pairs_in_pages(pairs: Iterable[tuple[K, bytes]]) -> Iterator[tuple[tuple[K,
         yield tuple(page)
 
 
+def _remember(by_log: dict[LogId, Ranges], runs: Iterable[OffsetRun]) -> None:
+    for log, first, end in runs:
+        if (offsets := by_log.get(log)) is None:
+            offsets = by_log[log] = Ranges()
+        offsets.add(first, end)
+        offsets.keep_last(TASK_CANCELLED_RUNS_MAX)
+
+
 class TaskTable:
     """The tasks of a topic with one queue."""
 
@@ -113,10 +127,13 @@ class TaskTable:
         self.workflows = Workflows()
         self.cancelled: dict[LogId, Ranges] = {}
         """The tasks that may never begin, even after a reset."""
+        self.succeeded: dict[LogId, Ranges] = {}
+        """The messages that were handled, which outlast the results of their tasks."""
         self.purges: tuple[Purge, ...] = ()
         self.handler = ""
         """The handler of the queue's workers, if it is known."""
         self.finished: dict[LogId, Ranges] = {}
+        self.parked: list[InheritedFailure] = []
         self.finished_by = ""
         """The queue that has settled `finished`; see `succession`."""
 
@@ -129,7 +146,9 @@ class TaskTable:
         copied.claims = self.claims.copy()
         copied.workflows = self.workflows.copy()
         copied.cancelled = {log: offsets.copy() for log, offsets in self.cancelled.items()}
+        copied.succeeded = {log: offsets.copy() for log, offsets in self.succeeded.items()}
         copied.purges = self.purges
+        copied.parked = list(self.parked)
         copied.handler = self.handler
         copied.finished = {log: offsets.copy() for log, offsets in self.finished.items()}
         copied.finished_by = self.finished_by
@@ -149,6 +168,28 @@ class TaskTable:
 
     def is_cancelled(self, log: LogId, offset: int) -> bool:
         return log in self.cancelled and offset in self.cancelled[log]
+
+    def has_succeeded(self, log: LogId, offset: int) -> bool:
+        return log in self.succeeded and offset in self.succeeded[log]
+
+    @property
+    def is_abandoned(self) -> bool:
+        """For a table without a queue, whether no task has come since that was deleted."""
+        return self.finished_by == self.ownership.key.name != ""
+
+    @property
+    def awaits_queue(self) -> bool:
+        """For a table without a queue, whether its topic has to keep the tasks for one."""
+        return self.ownership.state != TaskTableState.LEFT and not self.is_abandoned
+
+    def lowest_needed(self, log: LogId) -> int:
+        """Return the first offset that the next queue would deliver, or list as parked."""
+        finished = self.finished.get(log, Ranges())
+        cancelled = self.cancelled.get(log, Ranges())
+        offset = 0
+        while (following := cancelled.next_missing(finished.next_missing(offset))) != offset:
+            offset = following
+        return min([offset, *(parked.offset for parked in self.parked if parked.log == log)])
 
     @property
     def inherited(self) -> dict[LogId, Ranges]:
@@ -183,12 +224,14 @@ class TaskTable:
             self._keep_outcomes_of_children(effects)
         rows = self.numbered([record.row() for record in effects.records], now_ms)
         entries = list(effects.claims.entries.items())
-        if not (rows or entries or effects.cancelled or effects.workflows or effects.mail):
+        ranges = effects.cancelled or effects.succeeded
+        if not (rows or entries or ranges or effects.workflows or effects.mail):
             return []
         first_rows, *more_rows = list(in_pages(rows, FRAME_ROW_BYTES)) or [[]]
         first_entries = tuple(entries[:FRAME_CLAIMS])
         cancelled = tuple(effects.cancelled)
-        changes = [TaskChanges(key, tuple(first_rows), first_entries, cancelled, effects.purge)]
+        first = (tuple(first_rows), first_entries, cancelled, effects.purge)
+        changes = [TaskChanges(key, *first, succeeded=tuple(effects.succeeded))]
         changes += [TaskChanges(key, rows=tuple(page)) for page in more_rows]
         for start in range(FRAME_CLAIMS, len(entries), FRAME_CLAIMS):
             changes.append(TaskChanges(key, claims=tuple(entries[start : start + FRAME_CLAIMS])))
@@ -226,10 +269,8 @@ class TaskTable:
                     self.version = max(self.version, command.rows[-1].version)
                 for entry, claims in command.claims:
                     self.claims.put(entry, claims)
-                for log, first, end in command.cancelled:
-                    offsets = self.cancelled.setdefault(log, Ranges())
-                    offsets.add(first, end)
-                    offsets.keep_last(TASK_CANCELLED_RUNS_MAX)
+                _remember(self.cancelled, command.cancelled)
+                _remember(self.succeeded, command.succeeded)
                 if command.purge is not None:
                     self.purges = (*self.purges, command.purge)[-TASK_PURGES_KEPT:]
                 for name, workflow in command.workflows:
@@ -239,7 +280,10 @@ class TaskTable:
             case InheritFromQueue():
                 self.handler = command.handler
                 self.finished_by = command.queue
-                self.finished = self.finished if command.continues else {}
+                if not command.continues:
+                    self.finished = {}
+                    self.parked = []
+                self.parked += command.parked
                 for log, first, end in command.finished:
                     self.finished.setdefault(log, Ranges()).add(first, end)
             case Flushed():
@@ -296,6 +340,9 @@ class TaskTable:
         runs = succession.runs_in(self.cancelled)
         for start in range(0, len(runs), PAGE_ROWS):
             yield TaskChanges(key, cancelled=tuple(runs[start : start + PAGE_ROWS]))
+        runs = succession.runs_in(self.succeeded)
+        for start in range(0, len(runs), PAGE_ROWS):
+            yield TaskChanges(key, succeeded=tuple(runs[start : start + PAGE_ROWS]))
         for purge in self.purges:
             yield TaskChanges(key, purge=purge)
         for workflows in _pairs_in_pages(self.workflows.encoded.items()):
@@ -304,4 +351,6 @@ class TaskTable:
             yield TaskChanges(key, mail=mail)
         if self.handler:
             finished = succession.runs_in(self.finished)
-            yield from succession.commands_for(key, self.handler, self.finished_by, finished)
+            yield from succession.commands_for(
+                key, self.handler, self.finished_by, finished, self.parked
+            )

@@ -395,6 +395,8 @@ class WorkflowMachine:
         outcome = status.implied if isinstance(status.implied, Outcome) else records.outcome
         if outcome is not None and outcome.state is not status.state:
             outcome = None
+        if outcome is None and status.state is State.SUCCEEDED:  # a parent needs the result
+            status = status._replace(state=State.EXPIRED)
         if outcome is not None and outcome.data is None:
             raise Incomplete(TOO_LARGE)
         entries = self._entries_at_end(workflow, status)

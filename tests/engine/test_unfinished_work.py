@@ -1,10 +1,10 @@
-"""Retention by age spares what a queue with `keep_unfinished` still needs."""
+"""No retention, limit of size or compaction removes what a queue still needs."""
 
 import asyncio
 
 import pytest
 
-from aegis_cluster import ConfigError
+from aegis_cluster import ConfigError, TopicFull
 from aegis_cluster.broker.subscriptions import dispatcher
 from aegis_cluster.broker.subscriptions import requests as broker_requests
 from aegis_cluster.errors import NotReady
@@ -19,7 +19,7 @@ EXPIRY_S = 12
 
 
 def keeping(engine, **options):
-    return engine.persistent_subscription("jobs", "workers", keep_unfinished=True, **options)
+    return engine.persistent_subscription("jobs", "workers", **options)
 
 
 def stay_off_for_days(world):
@@ -36,7 +36,7 @@ async def start_after_expiry(engine, topic="jobs"):
     return (await engine.offsets(topic))[0].log_start
 
 
-@pytest.mark.parametrize("end", ["option", "deletion", "reset"])
+@pytest.mark.parametrize("end", ["deletion", "reset"])
 def test_waiting_messages_stay_through_a_restart_until_the_hold_ends(run, world, end):
     async def work(engine, queue):
         await engine.publish_many("jobs", range(5))
@@ -47,8 +47,6 @@ def test_waiting_messages_stay_through_a_restart_until_the_hold_ends(run, world,
         restart_all(world)
         assert await start_after_expiry(engine) == 2
         match end:
-            case "option":
-                await queue.update(keep_unfinished=False)
             case "deletion":
                 await queue.delete()
             case "reset":
@@ -99,7 +97,7 @@ def test_queues_that_share_a_dead_letter_topic_keep_only_their_open_letters(run)
     async def work(engine, queue):
         await engine.create_topic("dead", retention="2s")
         await engine.create_topic("other")
-        options = {"dead_letter": "dead", "keep_unfinished": True}
+        options = {"dead_letter": "dead"}
         async with (
             engine.persistent_subscription("other", "idle", **options),
             engine.persistent_subscription("jobs", "workers", **options) as jobs,
@@ -167,27 +165,14 @@ def test_a_named_task_is_retried_far_beyond_the_retention(world):
     place.run_with_engine(retry)
 
 
-def test_the_limit_of_the_size_still_applies(run):
-    async def work(engine, queue):
-        await engine.alter_topic("jobs", retention="8s", retention_bytes="1kB")
-        async with keeping(engine):
-            pass
-        for _ in range(4):
-            await engine.publish("jobs", "x" * 2_000)
-            await asyncio.sleep(3)
-        assert 0 < await start_after_expiry(engine) < 4
-
-    run(work)
-
-
 def test_nothing_is_deleted_by_age_while_a_coordinator_does_not_answer(run, monkeypatch):
     def refuse(*_):
         raise NotReady("Not now.")
 
     async def work(engine, queue):
-        async with queue:
-            pass
         await engine.publish("jobs", 1)
+        async with queue:
+            await (await anext(queue)).ack()
         with monkeypatch.context() as patch:
             patch.setattr(broker_requests, "holds_of", refuse)
             assert await start_after_expiry(engine) == 0
@@ -196,19 +181,82 @@ def test_nothing_is_deleted_by_age_while_a_coordinator_does_not_answer(run, monk
     run(work)
 
 
-def test_if_new_leaves_an_existing_queue_as_it_is(run):
-    async def is_keeping(engine, name, **options):
-        async with engine.persistent_subscription("jobs", name, **options) as jobs:
-            return (await jobs.describe()).config.keep_unfinished
-
+@pytest.mark.parametrize("naming", [{}, {"unique": "last"}], ids=str)
+@pytest.mark.parametrize("remedy", ["work", "limit"])
+def test_at_the_limit_of_size_new_tasks_are_refused(run, naming, remedy):
     async def work(engine, queue):
-        assert await is_keeping(engine, "old") is False
-        assert await is_keeping(engine, "old", keep_unfinished="if_new") is False
-        assert await is_keeping(engine, "new", keep_unfinished="if_new") is True
-        assert await is_keeping(engine, "new", keep_unfinished="if_new") is True
-        with pytest.raises(ConfigError, match="keep_unfinished is False"):
-            await is_keeping(engine, "old", keep_unfinished=True)
-        with pytest.raises(ConfigError, match="if_new"):
-            await is_keeping(engine, "old", keep_unfinished="always")
+        await engine.alter_topic("jobs", retention="8s", retention_bytes="5kB")
+        await queue.create()
+        tasks = await engine.enqueue_many("jobs", ["x" * 2_000] * 3)
+        await asyncio.sleep(EXPIRY_S)
+        with pytest.raises(TopicFull, match="raise its retention_bytes"):
+            await engine.enqueue("jobs", "refused", **naming)
+        if remedy == "limit":
+            await engine.alter_topic("jobs", retention_bytes="1MB")
+            await asyncio.sleep(4)
+            tasks.append(await engine.enqueue("jobs", "accepted", **naming))
+        async with working(engine, "jobs"):
+            for task in tasks:
+                await task.result(timeout=30)
+            await asyncio.sleep(4)
+            assert await (await engine.enqueue("jobs", "later")).result(timeout=30) == "later"
+
+    run(work)
+
+
+def test_a_queue_that_keeps_up_is_not_refused_at_the_limit_of_size(run):
+    async def work(engine, queue):
+        await engine.alter_topic("jobs", retention_bytes="5kB")
+        async with working(engine, "jobs"):
+            for _ in range(8):
+                await (await engine.enqueue("jobs", "x" * 2_000)).result()
+                await asyncio.sleep(1)
+
+    run(work)
+
+
+def test_compaction_waits_until_the_queue_has_finished(world):
+    async def stored(engine):
+        for _ in range(2):
+            world.scheduler.skip(86_400 * 1_000_000)
+            await engine.publish("jobs", "new", key="ann", timeout=20)
+            await asyncio.sleep(15)
+        return [message.payload for message in await engine.history("jobs", 9)]
+
+    async def work():
+        async with SimulatedCluster(world).new_engine() as engine:
+            await engine.create_topic("jobs", cleanup="compact")
+            await keeping(engine).create()
+            await engine.publish("jobs", "old", key="ann")
+            assert "old" in await stored(engine)
+            await keeping(engine).purge()
+            assert "old" not in await stored(engine)
+
+    world.run(work(), timeout="9d")
+
+
+def test_tasks_wait_for_their_first_queue_and_for_the_one_after_a_deletion(run):
+    async def work(engine, queue):
+        first = await engine.enqueue("jobs", "first")
+        assert await start_after_expiry(engine) == 0
+        async with working(engine, "jobs"):
+            assert await first.result(timeout=30) == "first"
+        await engine.enqueue("jobs", "given up")
+        await queue.delete()
+        assert await start_after_expiry(engine) == 2
+        late = await engine.enqueue("jobs", "late")
+        assert await start_after_expiry(engine) == 2
+        async with working(engine, "jobs"):
+            assert await late.result(timeout=30) == "late"
+
+    run(work)
+
+
+def test_removed_options_are_refused_unless_they_ask_for_the_rule(run):
+    async def work(engine, queue):
+        await keeping(engine, keep_unfinished=True, on_mismatch="update", lost="skip").create()
+        for option, value in {"keep_unfinished": False, "skip_cancelled": True}.items():
+            with pytest.raises(ConfigError, match=f"Leave out {option}"):
+                keeping(engine, **{option: value})
 
     run(work)
