@@ -65,7 +65,7 @@ def cluster_of(given: GatewayArguments, caller: Caller | None = None) -> Cluster
     return ClusterClient(
         given.nodes,
         routes=OneNodeRoutes(given.nodes[0], given.data) if given.data else None,
-        keys=_link_keys(given) if given.has_keys else None,
+        keys=link_keys(given) if given.has_keys else None,
         insecure=given.insecure,
         cluster_id=given.cluster_id,
         caller=caller,
@@ -83,7 +83,7 @@ def gateway_start(argument: str) -> GatewayStart:
     return GatewayStart(socket.socket(fileno=given.listener), given)
 
 
-def _link_keys(given: GatewayArguments) -> LinkKeys:
+def link_keys(given: GatewayArguments) -> LinkKeys:
     from aegis_cluster.security.keys import KeyList, LinkKeys, PublicKey, load_pair
     from aegis_cluster.security.secret import gateway_links, read_secrets
 

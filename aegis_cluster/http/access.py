@@ -21,9 +21,10 @@ from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.client.admin.acls import AclCache
 from aegis_cluster.client.audit import Auditor
 from aegis_cluster.errors import AegisError
-from aegis_cluster.http.authentication import Logins, unauthorized
+from aegis_cluster.http.authentication import Logins, read_login, unauthorized
 from aegis_cluster.http.proxy import NO_PROXY, Proxy
 from aegis_cluster.http.responses import path_parameter
+from aegis_cluster.http.sessions import SESSION_HEADER, Sessions
 from aegis_cluster.security.acl.model import ANONYMOUS, Caller, Kind, Operation, Permission
 from aegis_cluster.wire.messages import audit
 
@@ -127,13 +128,17 @@ async def reauthorize(request: Request) -> None:
     """Check the login and permission of a stream again. Raises `Refusal`, `Forbidden`."""
     access = request_access(request)
     listener = request.app.state.entrance
-    await listener.caller_of(request)
+    if await listener.caller_of(request) != access.caller:
+        raise unauthorized("The session has ended.")
     if not access.authorizer.permits(access.caller, access.need):
         access.require(access.need)
 
 
 class AccessControl:
     """The logins and the ACLs (rules), as one gateway knows them."""
+
+    is_local = False
+    """Whether it is that of `aegis ui`."""
 
     def __init__(self, session: Session) -> None:
         self.session = session
@@ -151,6 +156,10 @@ class AccessControl:
             await asyncio.wait([self._tasks.once("refresh", self._refresh)], timeout=NEWEST_S)
         await self.acls.ready(self.session.cluster.deadline_in(seconds))
         self._tasks.once("follow", self.acls.follow)
+
+    async def offers(self, access: RequestAccess, need: Permission) -> bool:
+        """Whether the dashboard should offer an action that needs this permission."""
+        return access.authorizer.permits(access.caller, need)
 
     async def _refresh(self) -> None:
         with suppress(AegisError):
@@ -174,6 +183,7 @@ class GatewayListener(NamedTuple):
     has_keys: the node has some, so logins count even where clients need none.
     is_closed: clients must log in unless ACLs name the anonymous user.
     is_exempt: the listener is in `without_login`.
+    sessions: those of the dashboard, if it is served.
     """
 
     gate: AccessControl
@@ -183,6 +193,11 @@ class GatewayListener(NamedTuple):
     has_keys: bool = False
     is_closed: bool = False
     is_exempt: bool = False
+    sessions: Sessions | None = None
+
+    @property
+    def has_logins(self) -> bool:
+        return self.has_users or self.has_keys
 
     async def admit(self, request: Request, name: str, needs: RouteRequirement) -> None:
         """Give the request its `RequestAccess`. Raises `Refusal`, `Forbidden`, `Unavailable`."""
@@ -204,15 +219,21 @@ class GatewayListener(NamedTuple):
         if needs is not AccessLevel.TO_USERS and acls.is_known:
             access.require(need)
 
-    async def caller_of(self, request: Request) -> Caller:
+    def host_of(self, request: Request) -> str:
         forwarded_for = request.headers.getlist("x-forwarded-for")
-        host = self.proxy.client(request.client.host, forwarded_for) if request.client else ""
-        header = request.headers.get("authorization", "")
-        if header and (self.has_users or self.has_keys):
-            return Caller(await self.gate.logins.user_of(header, host), host)
+        return self.proxy.client(request.client.host, forwarded_for) if request.client else ""
+
+    async def caller_of(self, request: Request) -> Caller:
+        host = self.host_of(request)
+        # A session comes first, because a browser never forgets a Basic login.
+        if self.sessions is not None and SESSION_HEADER in request.headers:
+            if user := await self.sessions.user_of(request):
+                return Caller(user, host)
+        elif self.has_logins and (header := request.headers.get("authorization")):
+            return Caller((await self.gate.logins.verify(read_login(header), host)).user, host)
         if await self.admits_anonymous():
             return Caller(ANONYMOUS, host, is_trusted=self.is_exempt)
-        raise unauthorized("Authenticate with a name and a password (Basic), or a token (Bearer).")
+        raise self.gate.logins.missing()
 
     async def admits_anonymous(self) -> bool:
         if self.is_monitor or self.is_exempt:

@@ -17,6 +17,7 @@ from starlette.requests import ClientDisconnect
 
 from aegis_cluster.errors import AegisError, Forbidden, Refused, RequestTimeout, invariant
 from aegis_cluster.http.access import DeclaredRoute
+from aegis_cluster.http.authentication import headers_for
 from aegis_cluster.http.guards import Guards
 from aegis_cluster.http.health import HealthRoutes
 from aegis_cluster.http.metrics.routes import MetricRoutes
@@ -76,7 +77,8 @@ def application(table: Sequence[DeclaredRoute], entrance: GatewayListener, *, ho
         AegisError: _failed,
         Exception: _broken,
     }
-    app = Starlette(routes=table, exception_handlers=handlers)
+    middleware = [] if entrance.sessions is None else [entrance.sessions.middleware]
+    app = Starlette(routes=table, middleware=middleware, exception_handlers=handlers)
     app.router.redirect_slashes = False
     app.state.entrance = entrance
     proxy = entrance.proxy
@@ -95,9 +97,9 @@ async def _refused(_: Request, error: RegistryError) -> Response:
     return _error(error.status, error.code, str(error))
 
 
-async def _rejected(_: Request, error: Refusal) -> Response:
+async def _rejected(request: Request, error: Refusal) -> Response:
     answer = _error(error.status, error.status, str(error))
-    answer.headers.update(error.headers)
+    answer.headers.update(headers_for(request, error))
     return answer
 
 

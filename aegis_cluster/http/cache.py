@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Generic, TypeVar
 
 from aegis_cluster.basics.concurrency.tasks import Tasks
@@ -27,6 +28,7 @@ class Cached(Generic[T]):
         self._share = share
         self._search: asyncio.Task[T] | None = None
         self._old_at = 0.0
+        self._last: T | None = None
         self._tasks = Tasks()
 
     async def get(self) -> T:
@@ -37,12 +39,20 @@ class Cached(Generic[T]):
         # The computation goes on if this request is cancelled, because others may wait for it.
         return await asyncio.shield(self._search)
 
+    async def soon(self, wait_s: float) -> T | None:
+        """The value, or the one before if that takes longer; None if there has been none."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                return await self.get()
+        return self._last
+
     async def close(self) -> None:
         await self._tasks.close()
 
     async def _run(self, began: float) -> T:
         try:
-            return await self._find()
+            self._last = await self._find()
+            return self._last
         finally:
             now = asyncio.get_running_loop().time()
             self._old_at = now + max(

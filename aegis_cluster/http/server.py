@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import secrets
 import socket
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -20,15 +21,16 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
 from aegis_cluster.basics.concurrency.tasks import Tasks
-from aegis_cluster.client.gateway_start import cluster_of
+from aegis_cluster.client.gateway_start import cluster_of, link_keys
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.host import system
-from aegis_cluster.http.access import AccessControl, AccessLevel, GatewayListener
+from aegis_cluster.http.access import AccessControl, GatewayListener
 from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.guards import HAS_LEFT, REQUESTS_MAX
 from aegis_cluster.http.own_node import OwnNode
 from aegis_cluster.http.proxy import NO_PROXY, Proxy
+from aegis_cluster.http.sessions import Sessions
 from aegis_cluster.network.shard_board import ShardHeartbeats
 from aegis_cluster.schemas.examiner import SchemaJobRunner
 from aegis_cluster.schemas.workers import Workers
@@ -115,6 +117,7 @@ class HttpGateway:
         node = OwnNode(given.node, given.shards, board, given.certificate)
         self._routes = routes(session, node, examiner, self.gate.logins.table_sizes)
         self._close: list[Callable[[], Awaitable[None]]] = [self.gate.close]
+        self._sessions: Sessions | None = None
         if given.serves_data:  # only then is the engine imported
             from aegis_cluster.http.data.engines import Engines
             from aegis_cluster.http.data.routes import DataRoutes
@@ -133,9 +136,19 @@ class HttpGateway:
         watch = ClusterMonitor(session)
         watch.start_recording()
         self._close.append(watch.close)
-        # So a browser asks for the login at once.
-        self._routes[:0] = page_routes(AccessLevel.TO_USERS)
+        self._sessions = self._new_sessions()
+        self._routes[:0] = page_routes()
         return dashboard_routes(watch)
+
+    def _new_sessions(self) -> Sessions:
+        """Sessions are signed with the gateway's key, so they outlast its process."""
+        given = self._given
+        secret, owner = secrets.token_urlsafe(), f"{given.cluster_id} {given.node}"
+        if given.has_keys:
+            pair = link_keys(given).own
+            secret, owner = pair.secret, pair.public
+        is_https = bool(given.certificate) or given.public_url.startswith("https:")
+        return Sessions(self.gate.logins, secret, owner, is_https=is_https)
 
     async def close(self) -> None:
         for close in self._close:
@@ -152,6 +165,7 @@ class HttpGateway:
             has_keys=given.has_keys,
             is_closed=given.is_closed,
             is_exempt=("http_metrics" if is_monitor else "http") in given.without_login,
+            sessions=None if is_monitor else self._sessions,
         )
         return config_of(application(self._routes, entrance, host=host))
 

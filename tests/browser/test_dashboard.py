@@ -359,7 +359,7 @@ def test_aegis_ui_needs_its_link_and_the_page_shows_when_it_has_ended(page, clus
         try:
             link = server.stdout.readline().decode().strip()
             page.goto(link.partition("#")[0])
-            see(page, "You are not logged in", ".banner")
+            see(page, "Open the link")
             page.goto(link)
             see(page, "3 of 3")
             assert "secret" not in page.url

@@ -13,6 +13,7 @@ import pytest
 
 from aegis_cluster.sync import StreamingEngine
 from tests.browser.test_dashboard import faults_of, press, see
+from tests.browser.test_secured import sign_in
 from tests.gateway_nodes import gateway_nodes
 from tests.http.test_dashboard import begin_group
 from tests.http.users import GatewayCluster
@@ -99,7 +100,7 @@ def page(browser, site, tmp_path, request):
     servers, faults = site.servers, []
     if getattr(request, "param", "") == "strip":
         servers = servers.replace("//aegis;", "//aegis/;").replace("proxy_set_header Host", "#")
-    login = {"username": "ann", "password": site.token}
+    login = {"username": "ann", "password": site.token}  # for scripts that use the API
     with (
         nginx(tmp_path, servers, site.port),
         browser.new_context(
@@ -109,6 +110,9 @@ def page(browser, site, tmp_path, request):
         context.set_default_timeout(WAIT_MAX_S * 1000)
         page = context.new_page()
         page.on("pageerror", lambda error: faults.append(error.stack))
+        page.goto("./")
+        sign_in(page, "ann", site.token)
+        see(page, "ann", ".account")
         yield page
     assert not faults
 

@@ -42,7 +42,7 @@ node add, node decommission, node drain, node format, node health, node list, no
 node undrain, plan, publish,
 queue dead, queue describe, queue list, queue parked, queue pause, queue replay, queue resume,
 quota list, quota remove, quota set, schedule list, sql,
-stream describe, stream plan, stream replay, stream run, stream skip,
+stream describe, stream replay, stream run, stream skip,
 task enqueue, task functions, task list, task result, task retry, task show, task signal,
 topic create, topic describe, topic list, txn abort, txn describe, txn list, ui,
 user add, user list, user remove, user show, user token add, user token list, user token remove,

@@ -8,7 +8,6 @@ import pytest
 
 from aegis_cluster import limits
 from aegis_cluster.broker.api.table_sizes import TABLES
-from aegis_cluster.client.tasks.functions import PER_STATE
 from tests.pages.blocks import ROOT
 
 PAGE = (ROOT / "docs/reference/limits.md").read_text("utf-8")
@@ -40,7 +39,6 @@ TOLD = {
     "a task with a delay, an `id` or a `unique` name": limits.TASK_VALUE_BYTES_MAX,
     "progress": f"{limits.TASK_PROGRESS_BYTES_MAX // limits.KIB} KB",
     "functions of a queue with metrics of their own": limits.TASK_FUNCTIONS_COUNTED_MAX,
-    "tasks that `aegis task functions` counts": PER_STATE,
     "the history of a [workflow](workflows.md#limits)": limits.WORKFLOW_ENTRIES_MAX,
     "unique names of a topic with an unfinished task": limits.TASK_UNIQUE_NAMES_MAX,
     "tasks of a topic for which clients wait": limits.TASKS_WATCHED_MAX,

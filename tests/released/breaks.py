@@ -62,6 +62,9 @@ BREAKS = (
     "explain queue jobs/workers --watch 10ms --json.json.consumer.tasks.expires_seconds",
     "explain subscription jobs/workers --watch 10ms --json.json.consumer.tasks.expires_seconds",
     # Security and operation
+    "aegis task functions --count",
+    ".OpenAPI TaskFunctions.properties.per_state",
+    ".OpenAPI TaskFunctions.required.per_state",
     "aegis acl disable",
     "acl disable ",
     "aegis cluster replicate",

@@ -16,7 +16,6 @@ from typing import Any
 
 import msgspec
 
-from aegis_cluster.http import access
 from aegis_cluster.http.app import routes
 from aegis_cluster.http.data.openapi import description_of
 from aegis_cluster.http.data.routes import DataRoutes
@@ -101,8 +100,7 @@ async def describe_doors(folder: Path) -> dict[str, Any]:
     async with embedded(folder) as doors:
         found = await asyncio.to_thread(answers, doors)
     data = DataRoutes(None, dashboard_routes(None))
-    levels = getattr(access, "AccessLevel", None) or access.Open  # its name up to release 0.5
-    for route in (*page_routes(levels.TO_USERS), *data.routes(), *routes(None, None, None)):
+    for route in (*page_routes(), *data.routes(), *routes(None, None, None)):
         found[f"route {route.path}"] = dict.fromkeys(sorted(route.methods), "served")
     openapi = json.loads(msgspec.json.encode(description_of(data.table)))
     for name, part in (openapi["paths"] | openapi["components"]["schemas"]).items():

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.security.acl.model import ADMINISTER, CLUSTER_NAME, Kind, Operation, Permission
+from aegis_cluster.security.acl.redaction import REDACTED, visible_damage
 from aegis_cluster.wire.messages.users import User
 from aegis_cluster.wire.report_rights import visible_part
 
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.users import Users
 
     ReplyFilter = Callable[["Visibility", Any], None]
-
-_REDACTED: Final = "The details are for users who may see all topics."
 
 
 class Visibility(NamedTuple):
@@ -136,7 +135,9 @@ def status(visibility: Visibility, reply: records.Status) -> None:
         else replace(row, topic=HIDDEN_TOPIC, compaction=None, records_end=None, **blank, **tiers)
         for row in reply.replicas
     ]
-    reply.damaged = [_filter_problem(visibility, row) for row in reply.damaged]
+    reply.damaged = [
+        visible_damage(row, visibility.topic, lambda: visibility.sees_all) for row in reply.damaged
+    ]
     if reply.hidden is not None:
         hidden = (
             info for name, info in visibility.table.topics.items() if not visibility.topic(name)
@@ -145,16 +146,6 @@ def status(visibility: Visibility, reply: records.Status) -> None:
         reply.hidden = [(row.log_id, [node for node, _ in row.replicas]) for row in placed]
     if not visibility.sees(Kind.CLUSTER):
         reply.identity |= {"scrub": None, "machine": None, "tables": None, "remote_storage": None}
-
-
-def _filter_problem(visibility: Visibility, row: dict[str, Any]) -> dict[str, Any]:
-    if row["topic"] and not visibility.topic(row["topic"]):
-        return row | {"topic": HIDDEN_TOPIC, "why": f"A hidden topic has a problem. {_REDACTED}"}
-    if "advice" in row and not visibility.sees_all:
-        return row | {"advice": ""}  # it names a topic
-    if row.get("about") != "other disk" or visibility.sees_all:
-        return row
-    return row | {"why": f"The disk of another node is full. {_REDACTED}"}
 
 
 def view(visibility: Visibility, reply: records.View) -> None:
@@ -166,7 +157,7 @@ def moves(visibility: Visibility, reply: of_moves.Moves) -> None:
     reply.moves = [row if visibility.topic(row.topic) else row.anonymous() for row in reply.moves]
     if any(node.waits for node in reply.nodes) and not visibility.sees_all:
         for node in reply.nodes:
-            node.waits = [_REDACTED] if node.waits else []
+            node.waits = [REDACTED] if node.waits else []
 
 
 def users(visibility: Visibility, reply: Users) -> None:

@@ -16,7 +16,7 @@ from aegis_cluster.cli.consumers.task_json import status_to_json, steps_to_json
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import note, say, write_exact_json
 from aegis_cluster.client.message_json import jsonable, readable
-from aegis_cluster.client.tasks.functions import COUNTED_STATES, PER_STATE, summarize
+from aegis_cluster.client.tasks.functions import COUNTED_STATES, summarize
 from aegis_cluster.client.tasks.listing import STATES
 from aegis_cluster.wire import exact_json
 from aegis_cluster.wire.task_header import FUNCTION_HEADER, PRIORITIES
@@ -134,18 +134,17 @@ async def list_command(
 @click.option(
     "--count",
     type=click.IntRange(min=1),
-    default=PER_STATE,
-    help="At most this many tasks of each state.",
+    help="At most this many tasks of each state. Default: all.",
 )
 @cluster_command()
-async def functions(engine: StreamingEngine, topic: str, count: int) -> Output:
+async def functions(engine: StreamingEngine, topic: str, count: int | None) -> Output:
     """Count the tasks of TOPIC by function and state, and show how long their attempts took.
 
     \b
     Example:
       aegis task functions reports
     """
-    found, incomplete = await summarize(engine.session, topic, count)
+    found, incomplete, _ = await summarize(engine.session, topic, count)
     if incomplete:
         note(f"More than {count:,} tasks are {' and '.join(incomplete)}; --count counts more.")
     rows = [

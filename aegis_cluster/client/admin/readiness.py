@@ -7,7 +7,7 @@ does not count, since the one that it replaces still votes.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -134,7 +134,9 @@ def not_ready(snapshot: StatusSnapshot) -> list[str]:
     return describe_problems(found)
 
 
-def lasting_risks(snapshot: StatusSnapshot) -> list[str]:
+def lasting_risks(
+    snapshot: StatusSnapshot, sees: Callable[[str], bool] = lambda _: True
+) -> list[str]:
     """Return the topics' lack of replicas, which may last until an operator acts."""
     risks = []
     if count := snapshot.identity.get("reduced_topics"):
@@ -145,12 +147,13 @@ def lasting_risks(snapshot: StatusSnapshot) -> list[str]:
     staying = [node for node in snapshot.nodes if node.boot_id]
     if len(staying) < DEFAULT_REPLICATION:
         return risks
-    names = [
+    lacking = [
         name
         for name, rows in snapshot.topics.items()
         if snapshot.infos[name].role.is_listed and _lacks_replicas(rows)
     ]
-    if _lacks_replicas(snapshot.hidden):
+    names = list(filter(sees, lacking))
+    if len(names) < len(lacking) or _lacks_replicas(snapshot.hidden):
         names.append("a topic that this user may not see")
     if names:
         risks.append(

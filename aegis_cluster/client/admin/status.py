@@ -102,13 +102,13 @@ async def cluster_status(
         soon = min(deadline, cluster.now() + SHARD_TIMEOUT_S)
         reasons, views, snapshot = await asyncio.gather(
             asyncio.gather(*(_merge_metadata_of(cluster, info, soon) for info in infos)),
-            asyncio.gather(*(_ask_view(cluster, info, deadline) for info in infos)),
+            asyncio.gather(*(ask_view(cluster, info, deadline) for info in infos)),
             take_status_snapshot(cluster, soon),
         )
         nodes = {info: snapshot.nodes.get(info, [None]) for info in infos}
         waiting = {info.node: why for info, why in zip(infos, reasons, strict=True) if why}
         status = status_json(cluster, StatusSnapshot(nodes, cluster.metadata.topics, waiting))
-        _add_view(status, {info.node: view for info, view in zip(infos, views, strict=True)})
+        add_view(status, {info.node: view for info, view in zip(infos, views, strict=True)})
         if "client" in access:  # nothing listens at the address that an embedded node registers
             status["nodes"][0]["endpoint"] = bootstrap
         return status
@@ -412,7 +412,7 @@ def _replication(snapshot: StatusSnapshot, row: PartitionStatus) -> dict[str, An
 # ---- the cluster view
 
 
-async def _ask_view(cluster: ClusterClient, info: NodeInfo, deadline: float) -> ViewAnswer:
+async def ask_view(cluster: ClusterClient, info: NodeInfo, deadline: float) -> ViewAnswer:
     """A node's copy of the view, or the reason why it has none."""
     deadline = min(deadline, cluster.now() + VIEW_S)
     try:
@@ -422,7 +422,7 @@ async def _ask_view(cluster: ClusterClient, info: NodeInfo, deadline: float) -> 
         return {"state": "down", "why": str(error)}
 
 
-def _add_view(status: dict[str, Any], views: Mapping[int, ViewAnswer]) -> None:
+def add_view(status: dict[str, Any], views: Mapping[int, ViewAnswer]) -> None:
     """Add the newest copy of the view to a `status`: `status["view"]`, and figures of each node and
     shard.
 

@@ -252,12 +252,14 @@ class WaitingMessage:
 
     id: for `engine.cancel`.
     due: about when it arrives.
+    owner: the user who may cancel it without the permission `delete`; "": every writer.
     """
 
     id: str
     topic: str
     due: datetime
     message: Message
+    owner: str = ""
 
 
 async def count(cluster: ClusterClient, deadline: float) -> tuple[list[WaitingCount], int]:
@@ -296,13 +298,14 @@ async def list_waiting(
         for row in page.messages:
             due = from_ms(page.wall_ms + row.due_ms - page.now_ms)
             message_id = _id_of(topic, row.offset, row.stored_ms)
-            listed.append(WaitingMessage(message_id, topic, due, _message_of(row.schedule)))
+            schedule: Schedule = SCHEDULE.decode(row.schedule)
+            message = _message_of(schedule)
+            listed.append(WaitingMessage(message_id, topic, due, message, schedule.owner))
         after = (page.messages[-1].due_ms, page.messages[-1].offset)
     return listed
 
 
-def _message_of(stored: bytes) -> Message:
-    schedule: Schedule = SCHEDULE.decode(stored)
+def _message_of(schedule: Schedule) -> Message:
     record = Record(0, schedule.timestamp_ms or 0, schedule.key, schedule.value, schedule.headers)
     timestamp = None if schedule.timestamp_ms is None else from_ms(schedule.timestamp_ms)
     try:

@@ -88,8 +88,12 @@ async def list_tasks(
     before: str | None,
     deadline: float,
     function: str | None = None,
+    part: str = "",
 ) -> list[TaskStatus]:
-    """See `engine.list_tasks`."""
+    """See `engine.list_tasks`.
+
+    part: a text that the function's name has to contain, in any case.
+    """
     if state is not None and state not in STATES:
         raise invalid_option("state", state, one_of(*STATES).allowed)
     await session.cluster.refresh_partitions(topic, deadline)
@@ -97,7 +101,7 @@ async def list_tasks(
     calls = await task_client_for_reading(session, topic, deadline)
     if calls is None or not await exists(session.cluster, deadline, DELAYED_TOPIC):
         return []
-    return await Listing(session, calls, state, deadline, function).page(before, limit)
+    return await Listing(session, calls, state, deadline, function, part).page(before, limit)
 
 
 class Listing:
@@ -110,12 +114,14 @@ class Listing:
         state: str | None,
         deadline: float,
         function: str | None = None,
+        part: str = "",
     ) -> None:
         self._session = session
         self._calls = calls
         self._state = state
         self._deadline = deadline
         self._function = function
+        self._part = part.casefold()
 
     async def page(self, before: str | None, limit: int) -> list[TaskStatus]:
         cursors = self._calls.cursors
@@ -131,13 +137,12 @@ class Listing:
                     if candidate.id != before and self._may_call(candidate.record)
                 ]
                 while left and len(found) < limit:
-                    count = PAGE if self._state or self._function else limit - len(found)
+                    is_filtered = self._state or self._function or self._part
+                    count = PAGE if is_filtered else limit - len(found)
                     statuses = await asyncio.gather(*map(self._status, left[:count]))
                     for candidate, status in zip(left, statuses, strict=False):
-                        is_wanted = self._state in (None, status.state) and self._function in (
-                            None,
-                            status.function,
-                        )
+                        is_wanted = self._state in (None, status.state)
+                        is_wanted = is_wanted and self._is_wanted(status.function)
                         if is_wanted and status.state != "unknown" and len(found) < limit:
                             found[status.id] = status
                             last = candidate
@@ -155,7 +160,10 @@ class Listing:
         return list(found.values())
 
     def _may_call(self, record: Record | None) -> bool:
-        return record is None or self._function in (None, function_of(record.headers))
+        return record is None or self._is_wanted(function_of(record.headers))
+
+    def _is_wanted(self, function: str | None) -> bool:
+        return self._function in (None, function) and self._part in (function or "").casefold()
 
     async def _status(self, candidate: PossibleMatch) -> TaskStatus:
         task = parse_id(candidate.id)

@@ -28,9 +28,10 @@ from aegis_cluster.client.tasks.status import (
     why_expired,
     with_expiry,
 )
-from aegis_cluster.client.tasks.timeline import TaskStep, timeline
+from aegis_cluster.client.tasks.timeline import TaskStep, as_of_child, as_of_run, timeline
 from aegis_cluster.errors import (
     AegisError,
+    Forbidden,
     OutcomeUnknown,
     RequestTimeout,
     ResultExpired,
@@ -195,7 +196,17 @@ class Task:
         calls, lookup = await self._look_up_task(deadline)
         if calls is None or lookup.view.state == State.UNKNOWN:
             return []
-        return await timeline(calls, lookup.workflow_key, deadline)
+        run = status_of(self.id, lookup, self._session.virtual_time_ms(now_ms()))
+
+        async def as_it_is(step: TaskStep) -> TaskStep:
+            if step.child and step.state == "waiting":
+                with suppress(Forbidden):  # it may be in another topic
+                    child = await Task(self._session, step.child).status(timeout=timeout)
+                    return as_of_child(step, child, run)
+            return as_of_run(step, run)
+
+        stored = await timeline(calls, lookup.workflow_key, deadline)
+        return await map_concurrently(as_it_is, stored)
 
     async def _resolve(self, timeout: Timeout, *, dismisses: bool) -> bool:
         deadline = self._session.deadline(timeout)

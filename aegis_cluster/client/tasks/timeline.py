@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from aegis_cluster.client.tasks.calls import TaskClient
+    from aegis_cluster.client.tasks.status import TaskStatus
     from aegis_cluster.wire.messages.workflows import Entry, StoredEntry
 
 
@@ -31,9 +32,10 @@ class TaskStep:
     """One line in the timeline of a workflow.
 
     kind: a call of the workflow, or a `"signal"` that was sent to it.
-    state: `"done"`, `"waiting"`, `"failed"`, or `"abandoned"` if the workflow has cancelled the
-        call. A signal is `"waiting"` until a wait receives it. A child may also be `"cancelled"` or
-        `"expired"`.
+    state: `"done"`, `"waiting"`, `"failed"`, `"cancelled"` with its workflow, or `"abandoned"` if
+        the workflow has cancelled the call, or has ended in another way. A signal is `"waiting"`
+        until a wait receives it, and `"unused"` if none will. A child may also be `"running"`,
+        `"retrying"` or `"expired"`.
     until: when a sleep or a timeout ends.
     value: a result, or the value of a signal.
     child: the ID of a spawned task.
@@ -78,6 +80,35 @@ def steps_in(history: Sequence[StoredEntry]) -> list[TaskStep]:
                 line = replace(line, value=signal.value)
             lines[place] = line
     return list(lines.values())
+
+
+def as_of_run(step: TaskStep, run: TaskStatus) -> TaskStep:
+    """Close a line that was open when its workflow ended. The history has no entry for that."""
+    if not run.is_final or step.child:
+        return step
+    if step.kind == "signal":  # a failed workflow may be retried, and receive it
+        is_unused = step.state == "waiting" and run.state != "failed"
+        return replace(step, state="unused") if is_unused else step
+    # A sleep counts as done once its time has passed, which it also does after a cancellation.
+    was_asleep = step.kind == "sleep" and run.state == "cancelled"
+    if step.state != "waiting" and not (was_asleep and _is_later(step.ended_at, run.finished_at)):
+        return step
+    state = "cancelled" if run.state == "cancelled" else "abandoned"
+    return replace(step, state=state, ended_at=run.finished_at)
+
+
+def _is_later(one: datetime | None, other: datetime | None) -> bool:
+    return one is not None and other is not None and one > other
+
+
+def as_of_child(step: TaskStep, child: TaskStatus, run: TaskStatus) -> TaskStep:
+    """Update the line of a child. Its parent hears only of its end, and only while it lives."""
+    is_report_due = child.is_final and not run.is_final
+    if is_report_due or child.state in ("unknown", "delayed", "waiting"):
+        return step
+    state = "done" if child.state == "succeeded" else child.state
+    error = child.error if child.state in ("failed", "retrying") else None
+    return replace(step, state=state, ended_at=child.finished_at, value=child.result, error=error)
 
 
 def _line(entry: Entry, stored: StoredEntry, earlier: TaskStep | None) -> TaskStep:

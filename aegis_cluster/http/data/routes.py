@@ -18,6 +18,7 @@ from starlette.responses import Response
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http import parameters
 from aegis_cluster.http.access import AccessLevel, DeclaredRoute, RoutePermission, request_access
+from aegis_cluster.http.authentication import headers_for
 from aegis_cluster.http.data import following, shapes, streams, topics
 from aegis_cluster.http.data.calls import (
     IDEMPOTENCY_HEADERS,
@@ -162,7 +163,7 @@ class _DataRoute(DeclaredRoute):
             return await super()._respond(request)
         except (AegisError, Refusal) as error:
             problem = problem_of(error)
-            headers = error.headers if isinstance(error, Refusal) else {}
+            headers = headers_for(request, error) if isinstance(error, Refusal) else {}
         if problem.error_code in TRANSIENT_STATUSES:
             if following.MEDIA_TYPE in request.headers.get("accept", ""):
                 return following.try_again(problem)

@@ -11,10 +11,9 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.client.read.lag import ask_lag
 from aegis_cluster.errors import Unavailable
-from aegis_cluster.http.access import request_access
 from aegis_cluster.http.responses import path_parameter
 from aegis_cluster.http.ui import shapes
-from aegis_cluster.http.ui.parameters import filter_text, page, visibility
+from aegis_cluster.http.ui.parameters import filter_text, may, page, visibility
 from aegis_cluster.security.acl.model import Kind, Operation
 
 if TYPE_CHECKING:
@@ -67,6 +66,7 @@ async def describe(watch: ClusterMonitor, call: HttpCall) -> shapes.Group:
     ]
     positions = [shapes.Position(*p, row.offset, row.lag) for p, row in lag.partitions.items()]
     about = group.name, group.state, group.epoch, group.coordinator
-    may_read = request_access(call.request).permits(Operation.READ, Kind.GROUP, group.name)
-    may_reset = may_read and group.type != "share"
+    may_reset = group.type != "share" and await may(call, Operation.READ, Kind.GROUP, group.name)
+    if may_reset and group.topics:
+        may_reset = any([await may(call, Operation.READ, Kind.TOPIC, t) for t in group.topics])
     return shapes.Group(*about, members, positions, lag.total, lag.unknown, group.type, may_reset)

@@ -19,9 +19,10 @@ from aegis_cluster.client.connection.metadata import OneNodeRoutes
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.access import SEE_NODES, request_access
 from aegis_cluster.http.ui import shapes
-from aegis_cluster.http.ui.parameters import visibility
+from aegis_cluster.http.ui.health import verdict
+from aegis_cluster.http.ui.parameters import may, visibility
 from aegis_cluster.http.ui.watch import ANSWER_S, SNAPSHOT_S
-from aegis_cluster.security.acl.model import ANONYMOUS, CLUSTER_NAME, Kind, Mode, Operation
+from aegis_cluster.security.acl.model import ANONYMOUS, ANY, Kind, Mode, Operation
 from aegis_cluster.security.acl.rules import decide_for_any
 from aegis_cluster.topic_options import OPTIONS
 from aegis_cluster.wire.messages.moves import AskMoves, Moves
@@ -39,6 +40,7 @@ async def me(watch: ClusterMonitor, call: HttpCall) -> shapes.Me:
     # The monitor's engine is the gateway's own client of the cluster.
     metadata = watch.engine.cluster.metadata
     acls = access.authorizer.acls()
+    entrance = call.request.app.state.entrance
     return shapes.Me(
         None if access.caller.user == ANONYMOUS else access.caller.user,
         versions.PROGRAM,
@@ -48,12 +50,15 @@ async def me(watch: ClusterMonitor, call: HttpCall) -> shapes.Me:
         data=True,
         sees_nodes=access.authorizer.permits(access.caller, SEE_NODES),
         has_acls=metadata.has_acls or acls.mode is Mode.ENFORCE,
-        may_create=access.permits(Operation.CREATE, Kind.CLUSTER, CLUSTER_NAME)
+        may_create=await may(call, Operation.CREATE, Kind.CLUSTER)
+        or await may(call, Operation.CREATE, Kind.TOPIC, ANY)
         or decide_for_any(acls.rules, access.caller, Operation.CREATE, Kind.TOPIC).is_allowed,
         topic_options=[
             shapes.FormField(name, row.label, row.unit.name.lower(), row.default, row.choices)
             for name, row in OPTIONS.items()
         ],
+        has_logins=entrance.has_logins,
+        is_local=entrance.gate.is_local,
     )
 
 
@@ -88,6 +93,7 @@ async def cluster(watch: ClusterMonitor, call: HttpCall) -> shapes.Cluster:
         len(rows) - visible,
         sum(row.is_under_replicated for row in (*internal, snapshot.metadata)),
         snapshot.unknown,
+        *await verdict(watch, call, snapshot, liveness),
     )
 
 

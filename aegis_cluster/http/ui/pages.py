@@ -12,6 +12,7 @@ from starlette.routing import Match
 
 from aegis_cluster.http.access import AccessLevel, DeclaredRoute
 from aegis_cluster.http.responses import Refusal
+from aegis_cluster.http.ui.signing_in import session_route
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -45,11 +46,13 @@ class _ForBrowsers(DeclaredRoute):
         return super().matches(scope) if is_browser else (Match.NONE, {})
 
 
-def page_routes(needs: AccessLevel) -> list[DeclaredRoute]:
+def page_routes() -> list[DeclaredRoute]:
+    """The files are public, since they hold no data, and have the page for signing in."""
     return [
         _ForBrowsers("/", {"GET": (AccessLevel.TO_ALL, _to_dashboard)}),
-        DeclaredRoute("/ui", {"GET": (needs, _file)}),
-        DeclaredRoute("/ui/{file:path}", {"GET": (needs, _file)}),
+        session_route(),
+        DeclaredRoute("/ui", {"GET": (AccessLevel.TO_ALL, _file)}),
+        DeclaredRoute("/ui/{file:path}", {"GET": (AccessLevel.TO_ALL, _file)}),
     ]
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from aegis_cluster.http.access import request_access
+from aegis_cluster.http.access import AccessControl, request_access
 from aegis_cluster.http.data.shapes import ITEMS_MAX
 from aegis_cluster.http.responses import Refusal
-from aegis_cluster.security.acl.model import Kind, Operation
+from aegis_cluster.security.acl.model import CLUSTER_NAME, Kind, Operation, Permission
 
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import HttpCall
@@ -29,6 +29,12 @@ def visibility(call: HttpCall, kind: Kind = Kind.TOPIC) -> Callable[[str], bool]
         return known[name]
 
     return sees
+
+
+async def may(call: HttpCall, operation: Operation, kind: Kind, name: str = CLUSTER_NAME) -> bool:
+    """Whether to offer the user an action that needs this permission."""
+    gate: AccessControl = call.request.app.state.entrance.gate
+    return await gate.offers(request_access(call.request), Permission(operation, kind, name))
 
 
 def filter_text(call: HttpCall) -> str:

@@ -50,10 +50,15 @@ class Consumer(Struct):
 
 
 class Queue(QueueRow, kw_only=True):
-    """A persistent subscription with its consumers and options."""
+    """A persistent subscription with its consumers and options, and what the user may do: read
+    its messages, publish, pause it, and purge, replay or dismiss (`may_repair`)."""
 
     consumer_list: list[Consumer]
     config: dict[str, Any]
+    may_read: bool
+    may_publish: bool
+    may_pause: bool
+    may_repair: bool
 
 
 class Letter(Struct):
@@ -154,6 +159,7 @@ class Waiting(Content, kw_only=True):
 
     id: str
     due: datetime
+    may_cancel: bool
 
 
 class WaitingMessages(Struct):
@@ -197,13 +203,16 @@ class TaskRow(Struct, kw_only=True):
 
 
 class TaskList(Struct):
-    """The delayed ones first, and then the newest."""
+    """The delayed ones first, and then the newest. `may_change`: the user may cancel, retry,
+    dismiss and signal them."""
 
     tasks: list[TaskRow]
+    may_change: bool
 
 
 class TaskStep(Struct):
-    """A step, sleep, wait, child or signal. `value` is JSON text, which is cut if long."""
+    """A step, sleep, wait, child or signal; or the attempt that runs or has failed. `value` is JSON
+    text."""
 
     kind: str
     name: str
@@ -247,11 +256,12 @@ class TaskFunction(Struct):
 
 
 class TaskFunctions(Struct):
-    """`incomplete`: the states that have more than the `per_state` tasks that were counted."""
+    """`incomplete`: the states that are not all counted yet. `rest`: the parameters with which the
+    count goes on."""
 
     functions: list[TaskFunction]
     incomplete: list[str]
-    per_state: int
+    rest: dict[str, str] | None
 
 
 class Cancel(Struct, forbid_unknown_fields=True):

@@ -32,7 +32,7 @@ from aegis_cluster.http.responses import path_parameter
 from aegis_cluster.http.ui import queue_shapes, shapes
 from aegis_cluster.http.ui.administration import affected, done
 from aegis_cluster.http.ui.contents import Codec, content_of, shown
-from aegis_cluster.http.ui.parameters import count, filter_text, page, visibility
+from aegis_cluster.http.ui.parameters import count, filter_text, may, page, visibility
 from aegis_cluster.http.ui.watch import SNAPSHOT_S
 from aegis_cluster.limits import MIB
 from aegis_cluster.security.acl.model import Kind, Operation, Permission
@@ -135,6 +135,14 @@ async def describe(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Queue:
     queue = await _handle(call, Operation.DESCRIBE).describe()
     row = await _with_letters(watch, call, _row(queue))
     config = queue.config
+    may_read = await may(call, Operation.READ, Kind.TOPIC, queue.topic)
+    may_publish = await may(call, Operation.WRITE, Kind.TOPIC, queue.topic)
+    may_pause = await may(call, Operation.ALTER, Kind.QUEUE, queue.name)
+    may_repair = (
+        may_read
+        and (may_publish or (may_pause and not queue.has_tasks))
+        and await may(call, Operation.READ, Kind.QUEUE, queue.name)
+    )
     return queue_shapes.Queue(
         **structs.asdict(row),
         consumer_list=[
@@ -149,6 +157,10 @@ async def describe(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Queue:
             **{name: getattr(config, name) for name in LIMIT_OPTIONS if getattr(config, name)},
             **({"result_ttl": config.result_ttl} if queue.has_tasks else {}),
         },
+        may_read=may_read,
+        may_publish=may_publish,
+        may_pause=may_pause,
+        may_repair=may_repair,
     )
 
 
@@ -338,6 +350,8 @@ async def waiting(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Waiting
     codec = Codec(call)
     messages = []
     size = 0
+    may_write = await may(call, Operation.WRITE, Kind.TOPIC, call.topic_name)
+    may_delete = may_write and await may(call, Operation.DELETE, Kind.TOPIC, call.topic_name)
     for each in await call.engine.list_waiting(call.topic_name, count(call)):
         key = each.message.key
         payload = each.message.payload
@@ -346,6 +360,8 @@ async def waiting(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Waiting
         fields = content_of(stored, await codec.decoded(stored))
         for name in ("topic", "partition", "offset", "timestamp"):
             del fields[name]
+        is_own = each.owner in ("", call.engine.cluster.metadata.user)
+        fields["may_cancel"] = may_delete or (may_write and is_own)
         messages.append(queue_shapes.Waiting(id=each.id, due=each.due, **fields))
         if (size := size + _size(messages[-1])) > PAGE_BYTES:
             break

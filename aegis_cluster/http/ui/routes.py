@@ -2,6 +2,7 @@
 
 Every handler gets the `ClusterMonitor`, the shared cache of the cluster's status. `is_followed`
 marks a streaming response, and `stores` a request that may have its effect twice if it is repeated.
+Every change takes an `Idempotency-Key`, which prevents that.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from aegis_cluster.http.ui import (
     tasks,
     topics,
 )
+from aegis_cluster.http.ui.repeats import KEY_HEADER, Repeats
 from aegis_cluster.security.acl.model import Kind, Operation
 
 if TYPE_CHECKING:
@@ -101,6 +103,8 @@ _QUEUE: Final = "/queues/{topic}/{queue}"
 def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
     """The rows for `DataRoutes`."""
 
+    repeats = Repeats()
+
     def row(
         name: str, line: str, needs: RouteRequirement, handler: Handler, *more: Any, **options: Any
     ) -> RouteDescription:
@@ -111,13 +115,19 @@ def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
 
         line = line.replace(" ", " /ui/api")
         described = RouteDescription(f"ui_{name}", line, needs, handle, *more, **options)
-        return described._replace(glossary=_PARAMETERS)
+        described = described._replace(glossary=_PARAMETERS)
+        if line.startswith("GET") or KEY_HEADER in described.parameters:
+            return described
+        return described._replace(
+            handler=lambda call: repeats.once(call, partial(handle, call)),
+            parameters=(*described.parameters, KEY_HEADER),
+        )
 
     return [
         row("me", "GET /me", _ANY, nodes.me, "The user, and what is switched on.", shapes.Me),
         row(
             "cluster", "GET /cluster", _SEE_NODES, nodes.cluster,
-            "The nodes, and the partitions that they lead.", shapes.Cluster,
+            "What needs attention, the nodes, and the partitions that they lead.", shapes.Cluster,
         ),
         row(
             "rates", "GET /rates", _ANY, rates.rates,
@@ -229,12 +239,13 @@ def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
         ),
         row(
             "tasks", "GET /tasks/{topic}", _READ, tasks.listed,
-            "A page of a topic's tasks, or one of them.", queue_shapes.TaskList,
-            ("id", "state", "function", "before", "limit"),
+            "A page of a topic's tasks, or one of them. `q` is a part of a function's name.",
+            queue_shapes.TaskList, ("id", "state", "function", "q", "before", "limit"),
         ),
         row(
             "task_functions", "GET /tasks/{topic}/functions", _READ, tasks.functions,
             "The counts and run times of a topic's tasks, by function.", queue_shapes.TaskFunctions,
+            ("state", "before"),
         ),
         row(
             "task_steps", "GET /tasks/{topic}/steps", _READ, tasks.steps,

@@ -28,7 +28,8 @@ class FormField(Struct):
 
 
 class Me(Struct):
-    """Who asks, and what is switched on. `user` is null without logins."""
+    """Who asks, and what is switched on. `user` is null without a login. `is_local`: the server is
+    `aegis ui`."""
 
     user: str | None
     version: str
@@ -40,6 +41,8 @@ class Me(Struct):
     has_acls: bool = False
     may_create: bool = False
     topic_options: list[FormField] = []
+    has_logins: bool = False
+    is_local: bool = False
 
 
 class Disk(Struct):
@@ -66,7 +69,8 @@ class Node(Struct):
 
 class Cluster(Struct):
     """The nodes, and numbers of partitions. `troubled`: some topics that lack a replica.
-    `leaderless` and `under_replicated` also count the partitions that the user may not see."""
+    `leaderless` and `under_replicated` also count the partitions that the user may not see.
+    `attention`, `details`: what is wrong, as in `aegis cluster status`; null until known."""
 
     controller: str | None
     nodes: list[Node]
@@ -78,6 +82,8 @@ class Cluster(Struct):
     hidden_partitions: int = 0
     internal_under_replicated: int = 0
     unknown: str | None = None
+    attention: list[str] | None = None
+    details: list[str] = []
 
 
 class Point(Struct):

@@ -10,17 +10,20 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.message_json import jsonable, readable
-from aegis_cluster.client.tasks.functions import PER_STATE, summarize
-from aegis_cluster.client.tasks.listing import STATES
+from aegis_cluster.client.tasks.functions import COUNTED_STATES, Place, summarize
+from aegis_cluster.client.tasks.listing import STATES, list_tasks
 from aegis_cluster.errors import AegisError, Misuse, TaskNotFound
 from aegis_cluster.http.data.calls import answer, problem_of
 from aegis_cluster.http.responses import Refusal
 from aegis_cluster.http.ui import queue_shapes
 from aegis_cluster.http.ui.administration import affected
-from aegis_cluster.http.ui.parameters import count
+from aegis_cluster.http.ui.parameters import count, filter_text, may
+from aegis_cluster.security.acl.model import Kind, Operation
 from aegis_cluster.wire import exact_json
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from starlette.responses import Response
 
     from aegis_cluster.client.tasks.status import TaskStatus
@@ -29,6 +32,8 @@ if TYPE_CHECKING:
     from aegis_cluster.http.ui.watch import ClusterMonitor
 
 TEXT_CHARS_MAX: Final = 20_000
+COUNTING_S: Final = 5.0
+"""After this time, a count is answered as far as it has come, and the page asks for the rest."""
 
 
 async def listed(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.TaskList:
@@ -36,28 +41,57 @@ async def listed(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.TaskList
     asked = call.request.query_params
     if task_id := asked.get("id"):
         _check_id(call, task_id)
-        return queue_shapes.TaskList([_row(await call.engine.task(task_id).status())])
-    state: Any = call.choice("state", *STATES) if asked.get("state") else None
-    found = await call.engine.list_tasks(
-        topic,
-        state,
-        count(call),
-        function=asked.get("function") or None,
-        before=asked.get("before") or None,
-    )
-    return queue_shapes.TaskList(list(map(_row, found)))
+        found = [await call.engine.task(task_id).status()]
+    else:
+        found = await list_tasks(
+            call.engine.session,
+            topic,
+            call.choice("state", *STATES) if asked.get("state") else None,
+            count(call),
+            asked.get("before") or None,
+            call.engine.deadline(None),
+            asked.get("function") or None,
+            filter_text(call),
+        )
+    may_change = await may(call, Operation.WRITE, Kind.TOPIC, topic)
+    return queue_shapes.TaskList(list(map(_row, found)), may_change)
 
 
 async def functions(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.TaskFunctions:
-    found, incomplete = await summarize(call.engine.session, call.topic_name)
+    before = call.request.query_params.get("before") or None
+    start = Place(call.choice("state", *COUNTED_STATES), before)
+    found, incomplete, rest = await summarize(
+        call.engine.session, call.topic_name, start=start, seconds=COUNTING_S
+    )
     rows = [queue_shapes.TaskFunction(**asdict(summary)) for summary in found]
-    return queue_shapes.TaskFunctions(rows, incomplete, PER_STATE)
+    return queue_shapes.TaskFunctions(rows, incomplete, rest._asdict() if rest else None)
 
 
 async def steps(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.TaskSteps:
     task_id = call.request.query_params.get("id", "")
     _check_id(call, task_id)
-    return queue_shapes.TaskSteps(list(map(_step, await call.engine.task(task_id).steps())))
+    task = call.engine.task(task_id)
+    run = await task.status()
+    rows = list(map(_step, await task.steps()))
+    if rows and run.history and run.state in ("running", "retrying", "failed"):
+        rows.append(_last_attempt(run, rows[-1].started_at))
+    return queue_shapes.TaskSteps(rows)
+
+
+def _last_attempt(run: TaskStatus, last_step_at: datetime) -> queue_shapes.TaskStep:
+    """A step is not stored while it runs, nor if its error ends the attempt."""
+    attempt = run.history[-1]
+    return queue_shapes.TaskStep(
+        "attempt",
+        f"Attempt {attempt.number}",
+        "running" if run.state == "running" else "failed",
+        attempt.started_at or last_step_at,
+        attempt.ended_at,
+        until=None,
+        value=None,
+        error=attempt.error or None,
+        child=None,
+    )
 
 
 async def signal(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Signalled | Response:
@@ -120,7 +154,8 @@ def _row(status: TaskStatus) -> queue_shapes.TaskRow:
         for attempt in status.history
     ]
     texts: dict[str, Any] = {
-        name: _text(getattr(status, name)) for name in ("key", "payload", "progress", "result")
+        name: _cut(_text(getattr(status, name)))
+        for name in ("key", "payload", "progress", "result")
     }
     copied = set(queue_shapes.TaskRow.__struct_fields__) - {"history", *texts}
     same = {name: getattr(status, name) for name in copied}
@@ -134,7 +169,8 @@ def _step(step: TaskStep) -> queue_shapes.TaskStep:
 
 
 def _text(value: object) -> str | None:
-    if value is None:
-        return None
-    text = exact_json.text_of(jsonable(readable(value)), indent=2)
-    return text if len(text) <= TEXT_CHARS_MAX else f"{text[:TEXT_CHARS_MAX]}…"
+    return None if value is None else exact_json.text_of(jsonable(readable(value)), indent=2)
+
+
+def _cut(text: str | None) -> str | None:
+    return f"{text[:TEXT_CHARS_MAX]}…" if text and len(text) > TEXT_CHARS_MAX else text

@@ -21,7 +21,7 @@ from aegis_cluster.client.admin.status import partition_json
 from aegis_cluster.errors import AegisError, NotReady
 from aegis_cluster.http.access import request_access
 from aegis_cluster.http.ui import shapes
-from aegis_cluster.http.ui.parameters import filter_text, page, visibility
+from aegis_cluster.http.ui.parameters import filter_text, may, page, visibility
 from aegis_cluster.http.ui.watch import ANSWER_S
 from aegis_cluster.limits import CONNECTOR_SILENT_S
 from aegis_cluster.security.acl.model import Kind, Operation
@@ -93,7 +93,6 @@ async def describe(watch: ClusterMonitor, call: HttpCall) -> shapes.TopicDetails
     info = await call.topic()
     sees = visibility(call, Kind.GROUP)
     name = info.name
-    permits = request_access(call.request).permits
     snapshot = await watch.snapshot_of([name])
     groups = await watch.groups_soon()
     if name not in snapshot.infos:
@@ -103,22 +102,22 @@ async def describe(watch: ClusterMonitor, call: HttpCall) -> shapes.TopicDetails
     is_silent = any(groups.by_name[reader].type is None for reader in lags)
     takes_messages = info.role.is_listed and not (row.holds_events or row.kind == "cdc")
 
-    def may(operation: Operation) -> bool:
-        return info.role.is_listed and permits(operation, Kind.TOPIC, name)
+    async def may_change(operation: Operation) -> bool:
+        return info.role.is_listed and await may(call, operation, Kind.TOPIC, name)
 
     return shapes.TopicDetails(
         **asdict(row),
         settings=dataclasses.asdict(info.settings),
         may=shapes.May(
-            permits(Operation.READ, Kind.TOPIC, name),
-            takes_messages and permits(Operation.WRITE, Kind.TOPIC, name),
+            await may(call, Operation.READ, Kind.TOPIC, name),
+            takes_messages and await may_change(Operation.WRITE),
         ),
         partition_list=[_partition(snapshot, *each) for each in enumerate(snapshot.topics[name])],
         groups=[shapes.Reader(n, lag.total, lag.unknown) for n, lag in lags.items() if lag],
         unknown=groups.unknown or ("Some groups have not answered." if is_silent else None),
         options={k.replace("-", "_"): v for k, v in settings_in_words(info.settings).items()},
-        may_alter=may(Operation.ALTER) or may(Operation.ALTER_CONFIGS),
-        may_delete=may(Operation.DELETE),
+        may_alter=await may_change(Operation.ALTER) or await may_change(Operation.ALTER_CONFIGS),
+        may_delete=await may_change(Operation.DELETE),
         queues=await _queues_of(watch, call, name),
     )
 

@@ -81,10 +81,12 @@ class ClusterMonitor:
 
     async def shared(self, find: Callable[[ClusterMonitor], Awaitable[T]]) -> T:
         """A recent result of this function."""
+        return await self.cache_of(find).get()
+
+    def cache_of(self, find: Callable[[ClusterMonitor], Awaitable[T]]) -> Cached[T]:
         if find not in self._shared:
             self._shared[find] = Cached(lambda: find(self), fresh_s=FRESH_S, share=SHARE)
-        result: T = await self._shared[find].get()
-        return result
+        return self._shared[find]
 
     # ---- nodes
 

@@ -1,11 +1,11 @@
 // The frame around all views, and the view for each address.
 
-import { api, json, poll, takeSecret } from "./lib/api.js";
+import { api, json, poll, signIn, signOut, takeSecret } from "./lib/api.js";
 import { clusterHealth, startWatching, watch } from "./lib/cluster.js";
 import { fill, h, patch } from "./lib/dom.js";
 import { icon } from "./lib/icons.js";
 import { jump } from "./lib/jump.js";
-import { badge, button, empty, heading, link, nameIn, notice, to } from "./lib/parts.js";
+import { badge, button, empty, heading, link, nameIn, notice, to, toast } from "./lib/parts.js";
 import { consumers } from "./views/consumers.js";
 import { explain } from "./views/explain.js";
 import { feeds } from "./views/feeds.js";
@@ -16,6 +16,7 @@ import { overview } from "./views/overview.js";
 import { queue, queues } from "./views/queues.js";
 import { schedules } from "./views/schedules.js";
 import { subject, subjects } from "./views/schemas.js";
+import { signInPage } from "./views/sign_in.js";
 import { sql } from "./views/sql.js";
 import { sqlView, sqlViews } from "./views/sql_views.js";
 import { store, stores, stream } from "./views/streams.js";
@@ -47,8 +48,11 @@ const THEME = "aegis.theme";
 const main = h("main", { id: "main", tabindex: -1 });
 const navigation = h("nav", { id: "views", "aria-label": "Views" });
 const [state, banner, account] = [h("a.state", { href: to`/` }), h("div.banner"), h("span.muted")];
+const [session, frame] = [h("span"), new AbortController()];
 let me;
 let shown;
+
+const offered = () => SECTIONS.filter(([name]) => name !== "work" || me.sees_nodes);
 
 function lost() {
   return [heading("Not found"), h("div.card", empty("There is no such view", link(to`/`, "Go to the overview")))];
@@ -75,7 +79,7 @@ function show() {
     history.replaceState(null, "", location.pathname + (query.size ? `?${query}` : ""));
   };
   fill(main, view({ me, query, remember, go, signal: shown.signal }, ...names));
-  patch(navigation, SECTIONS.map(([name, title]) =>
+  patch(navigation, offered().map(([name, title]) =>
     h("a", { href: to`/${name}`, "aria-current": name === first && "page" }, icon(name || "overview"), title)));
   showMenu(false);
 }
@@ -96,7 +100,7 @@ function followLink(event) {
   go(anchor.getAttribute("href"));
 }
 
-const openJump = () => jump(SECTIONS.map(([name, title]) => [to`/${name}`, title]));
+const openJump = () => me && jump(offered().map(([name, title]) => [to`/${name}`, title]));
 
 function shortcut(event) {
   if (document.querySelector("dialog")) return;
@@ -117,12 +121,26 @@ function showMenu(isOpen) {
   document.body.classList.toggle("menu-open", isOpen);
 }
 
+/** Takes all data off the screen, and ends all requests. */
+function showSignIn(problem) {
+  me = null;
+  frame.abort();
+  shown?.abort();
+  fill(document.body, signInPage(problem));
+}
+
+function showAccount() {
+  const leave = () => signOut().then(() => location.reload(), (error) => toast(error.message));
+  fill(account, [me.user, me.embedded && "embedded", `v${me.version}`].filter(Boolean).join(" · "));
+  if (me.user || me.is_local) fill(session, button("Sign out", leave, "plain"));
+  else if (me.has_logins) fill(session, button("Sign in", () => showSignIn(), "plain"));
+}
+
 function showState({ cluster, problem }) {
+  if (problem?.status === 401) return showSignIn(problem);
   const isLost = problem?.status === 0;
   document.body.classList.toggle("lost", isLost);
-  const said = isLost
-    ? "The connection to the server is lost, so what you see may be out of date. Trying again…"
-    : problem?.status === 401 ? "You are not logged in. Open the link that aegis ui has printed, or reload to log in." : problem?.message;
+  const said = isLost ? "The connection to the server is lost, so what you see may be out of date. Trying again…" : problem?.message;
   patch(banner, said && notice(said));
   patch(state, badge(...(problem ? [isLost ? "Not connected" : "Unknown", "bad"] : cluster ? clusterHealth(cluster) : ["Connected", "good"])));
 }
@@ -130,7 +148,13 @@ function showState({ cluster, problem }) {
 const iconButton = (name, label, onclick) => h(`button.plain.${name}`, { type: "button", "aria-label": label, title: label, onclick }, icon(name));
 const menu = iconButton("menu", "Menu", () => showMenu(menu.ariaExpanded !== "true"));
 
-takeSecret();
+/** Returns whether the address had a secret. A wrong one leads to the page for signing in. */
+async function useLink() {
+  const secret = takeSecret();
+  if (secret) await signIn("", secret).catch(() => {});
+  return Boolean(secret);
+}
+
 document.documentElement.dataset.theme = localStorage.getItem(THEME) ?? "";
 fill(document.body,
   h("header.side",
@@ -138,23 +162,24 @@ fill(document.body,
     h("div.brand", h("a", { href: to`/` }, h("img", { src: to`/icon.svg`, alt: "", width: 24, height: 24 }), "Aegis Cluster"), state, menu),
     button([icon("search"), "Go to…", h("kbd", "Ctrl K")], openJump, "go"),
     navigation,
-    h("div.account", account, iconButton("theme", "Switch between dark and light", switchTheme))),
+    h("div.account", account, session, iconButton("theme", "Switch between dark and light", switchTheme))),
   h("div.page", banner, main),
   h("div.toasts", { role: "status" }));
 fill(state, badge("Connecting"));
 addEventListener("click", followLink);
 addEventListener("keydown", shortcut);
-addEventListener("popstate", () => (takeSecret() ? location.reload() : me && show()));
+addEventListener("popstate", async () => ((await useLink()) ? location.reload() : me && show()));
 
+await useLink();
 poll({
-  signal: new AbortController().signal,
+  signal: frame.signal,
   load: (signal) => json(api`/me`, { signal }),
   fail: (problem) => showState({ problem }),
   show(answer) {
     me = answer;
-    fill(account, [me.user, me.embedded && "embedded", `v${me.version}`].filter(Boolean).join(" · "));
+    showAccount();
     watch(showState);
-    startWatching(me);
+    startWatching(me, frame.signal);
     show();
   },
 });

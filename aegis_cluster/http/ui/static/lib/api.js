@@ -3,14 +3,15 @@
 /** The path under which a proxy serves the node; "" without one. */
 export const PREFIX = new URL("../..", import.meta.url).pathname.slice(0, -1);
 const API = "/ui/api";
-const SECRET = "aegis.secret";
+const PROOF = `aegis.session${PREFIX}`; // it counts only together with the session's cookie
 const RETRY_MS = 1000;
 const FORBIDDEN_MS = 30_000; // refusals go to the audit topic
 const PATIENCE_MS = 35_000; // the server ends a request after 30 s
 
 export class Problem extends Error {
-  constructor(status, message) {
+  constructor(status, message, needsLink = false) {
     super(message);
+    this.needsLink = needsLink;
     this.status = status; // 0: no answer
   }
 
@@ -23,13 +24,9 @@ export class Problem extends Error {
 /** `aegis ui` puts its secret into the fragment, which browsers never send. */
 export function takeSecret() {
   const secret = new URLSearchParams(location.hash.slice(1)).get("secret");
-  if (!secret) return false;
-  localStorage.setItem(SECRET, secret);
-  history.replaceState(null, "", location.pathname + location.search);
-  return true;
+  if (secret) history.replaceState(null, "", location.pathname + location.search);
+  return secret;
 }
-
-export const hasSecret = () => localStorage.getItem(SECRET) != null;
 
 /** path`/topics/${name}` encodes the names. What a proxy or the browser would resolve is encoded
  * twice, which the header `Aegis-Dashboard` tells the server. */
@@ -59,8 +56,8 @@ const noAnswer = () => new Problem(0, "The server does not answer.");
 
 /** With a body, the method is POST by default. Throws `Problem`. */
 export async function request(url, { signal, body, method = body === undefined ? "GET" : "POST", headers = {} } = {}) {
-  const secret = localStorage.getItem(SECRET);
-  const options = { signal, method, headers: { ...headers, "Aegis-Dashboard": "1", ...(secret && { Authorization: `Bearer ${secret}` }) } };
+  const proof = localStorage.getItem(PROOF);
+  const options = { signal, method, headers: { ...headers, "Aegis-Dashboard": "1", ...(proof && { "Aegis-Session": proof }) } };
   if (body !== undefined) {
     options.body = JSON.stringify(body);
     options.headers["Content-Type"] = "application/json";
@@ -70,7 +67,8 @@ export async function request(url, { signal, body, method = body === undefined ?
   if (answer.ok) return answer;
   const said = await answer.json().catch(() => ({}));
   if (!said.message && answer.status >= 502) throw noAnswer(); // a proxy speaks for a node that is away
-  throw new Problem(answer.status, said.message ?? `The server has answered with the status ${answer.status}.`);
+  const needsLink = answer.headers.get("WWW-Authenticate")?.includes("aegis ui");
+  throw new Problem(answer.status, said.message ?? `The server has answered with the status ${answer.status}.`, needsLink);
 }
 
 export async function json(url, { parse = JSON.parse, ...options } = {}) {
@@ -78,7 +76,28 @@ export async function json(url, { parse = JSON.parse, ...options } = {}) {
   return parse(await answer.text().catch(() => Promise.reject(noAnswer())));
 }
 
-export const post = (url, body, headers) => json(url, { body, headers });
+export async function signIn(name, password) {
+  const { proof } = await json("/ui/session", { body: { name, password } });
+  localStorage.setItem(PROOF, proof);
+}
+
+export async function signOut() {
+  await json("/ui/session", { method: "DELETE" });
+  localStorage.setItem(PROOF, "ended"); // so a Basic login that the browser has kept does not count
+}
+
+/** Returns `change(url, body, method)` for one form. A request that is made again has the same key,
+ * so the server acts on it once. `body` may be a function of that key. */
+export function changesOfForm() {
+  const keys = new Map();
+  return (url, body, method = "POST") => {
+    const bodyWith = typeof body === "function" ? body : () => body;
+    const content = JSON.stringify([url, bodyWith("")]);
+    if (!keys.has(content)) keys.set(content, crypto.getRandomValues(new Uint32Array(4)).join("-"));
+    const key = keys.get(content);
+    return json(url, { method, body: bodyWith(key), headers: { "Idempotency-Key": key } });
+  };
+}
 
 function sleep(ms) {
   return new Promise((resolve) => setTimeout(resolve, ms));
@@ -122,7 +141,7 @@ export async function* lines(url, signal) {
 }
 
 /** Follows Server-Sent Events, and goes on after `cursor.id` whenever the connection ends.
- * An `EventSource` could neither send the secret in a header, nor tell why it was refused. */
+ * An `EventSource` could neither send the session's proof in a header, nor tell why it was refused. */
 export async function follow(url, { signal, cursor, receive, report }) {
   while (!signal.aborted) {
     await untilSeen();

@@ -9,13 +9,13 @@ const watchers = new Set();
 let last;
 
 /** A user who may not see the nodes still learns whether the server answers. */
-export function startWatching(me) {
+export function startWatching(me, signal) {
   const tell = (state) => {
     last = state;
     for (const watcher of watchers) watcher(state);
   };
   poll({
-    signal: new AbortController().signal,
+    signal,
     every: me.sees_nodes ? EVERY_MS : 2000,
     patience: PATIENCE_MS,
     load: (signal) => json(me.sees_nodes ? api`/cluster` : api`/me`, { signal }),
@@ -31,20 +31,17 @@ export function watch(watcher, signal) {
   if (last) watcher(last);
 }
 
-/** [text, tone] for the partitions of a topic or of the cluster. */
+/** [text, tone] for the partitions of a topic. */
 export function health({ leaderless, under_replicated }) {
   if (leaderless) return [`${leaderless} without a leader`, "bad"];
   if (under_replicated) return [`${under_replicated} under-replicated`, "warn"];
   return leaderless == null ? ["Unknown"] : ["Healthy", "good"];
 }
 
-export function clusterHealth(cluster) {
-  const down = cluster.nodes.filter((node) => !node.alive).length;
-  if (down === cluster.nodes.length) return ["No node answers", "bad"];
-  if (down) return [`${count(down, "node")} down`, "bad"];
-  if (cluster.nodes.some((node) => node.disk?.is_low)) return ["A disk is nearly full", "warn"];
-  if (!cluster.controller) return ["No controller", "bad"];
-  if (cluster.under_replicated) return health(cluster);
-  if (cluster.internal_under_replicated) return ["Internal topics behind", "warn"];
-  return cluster.unknown ? ["Partly unknown", "warn"] : health(cluster);
+/** [text, tone] for the verdict of `aegis cluster status`, which the overview has in full. */
+export function clusterHealth({ attention, nodes }) {
+  if (attention == null) return ["Checking"];
+  if (!attention.length) return ["All is well", "good"];
+  const down = nodes.filter((node) => !node.alive).length;
+  return [down ? `${count(down, "node")} down` : "Needs attention", "bad"];
 }

@@ -11,10 +11,11 @@ export const short = known(SHORT.format);
 export const rate = known((value) => `${value < 10 ? short(value) : number(value)}/s`);
 export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
 
+/** In the units of the settings and commands: 1 KB is 1,024 bytes. */
 export const size = known((bytes) => {
-  const power = Math.min(Math.floor(Math.log10(Math.max(bytes, 1)) / 3), 5);
-  const scaled = bytes / 1000 ** power;
-  return `${scaled.toFixed(power && scaled < 100 ? 1 : 0)} ${["B", "kB", "MB", "GB", "TB", "PB"][power]}`;
+  const power = [0, 1, 2, 3].find((power) => bytes < 1000 * 1024 ** power) ?? 4;
+  const scaled = bytes / 1024 ** power;
+  return `${scaled.toFixed(power && scaled < 99.95 ? 1 : 0)} ${["B", "KB", "MB", "GB", "TB"][power]}`;
 });
 
 export const duration = known((seconds) => {
@@ -22,6 +23,11 @@ export const duration = known((seconds) => {
   const [length, unit] = units.find(([length]) => seconds >= 2 * length) ?? [1, "s"];
   return `${seconds < 10 ? short(seconds) : number(seconds / length)} ${unit}`;
 });
+
+/** A run time; nothing if there is none. */
+export const took = (seconds) => (seconds == null ? "" : seconds < 1 ? `${Math.round(seconds * 1000)} ms` : duration(seconds));
+
+export const capitalized = (word) => word[0].toUpperCase() + word.slice(1);
 
 /** Partitions without a leader have no known rate. */
 export const topicRate = (topic) => rate(topic.leaderless ? null : topic.rate);

@@ -48,13 +48,13 @@ export function openable(label, columns, rows, details, opened = () => {}) {
   const row = (item) => {
     const element = cells(all, item);
     element.className = "openable";
-    element.onclick = ({ target }) => {
+    element.onclick = ({ target, currentTarget: shown }) => {
       if (target.closest("a") || !(target.closest("button") || getSelection().isCollapsed)) return;
-      const control = element.querySelector(".toggle");
+      const control = shown.querySelector(".toggle");
       const isOpen = control.ariaExpanded === "true";
       control.ariaExpanded = String(!isOpen);
-      if (isOpen) return element.nextSibling.remove();
-      element.after(h("tr.details", h("td", { colspan: all.length }, h("div.stack", details(item)))));
+      if (isOpen) return shown.nextSibling.remove();
+      shown.after(h("tr.details", h("td", { colspan: all.length }, h("div.stack", details(item)))));
       opened();
     };
     return element;

@@ -1,8 +1,8 @@
 // The pieces that all views are made of.
 
-import { PREFIX, json, poll, withQuery } from "./api.js";
+import { PREFIX, changesOfForm, json, poll, withQuery } from "./api.js";
 import { fill, h, patch, visible } from "./dom.js";
-import { UNKNOWN, number, time } from "./format.js";
+import { UNKNOWN, cut, number, time } from "./format.js";
 import { icon } from "./icons.js";
 
 const PAGE_SIZE = 50;
@@ -28,6 +28,9 @@ export const empty = (title, ...hint) => h("div.empty", h("strong", title), h("p
 export const noneYet = ({ me }, noun, ...hint) => empty(me.has_acls ? `No ${noun} that you may see` : `No ${noun} yet`, ...hint);
 /** A lag that lacks a part is a lower bound. */
 export const lagOf = ({ lag, unknown }) => h("span", { title: unknown }, lag != null && unknown && "≥ ", number(lag));
+/** What has failed is parked in its queue, or is a dead letter. */
+export const failedCount = ({ parked, dead_letters, unknown }) =>
+  h("span", { title: unknown }, dead_letters == null && "≥ ", number(parked + (dead_letters ?? 0)));
 export const command = (text) => h("code", text);
 export const field = (label, control) => h("label.field", h("span", label), control);
 
@@ -95,9 +98,11 @@ export function coloured(text) {
 }
 
 export const block = (content) => h("pre", { tabindex: 0 }, content);
+export const labelled = (label, text) => text && h("div", h("p.label", label), block(text));
+export const oneLine = (text) => text && h("span.mono", cut(text.replace(/\s+/g, " "), 200));
 
 /** An element that shows `draw(data)`, and again `every` some milliseconds. `source` is an address,
- * or a function of a signal. `element.reload()` begins anew. */
+ * or a function of a signal. `element.reload()` begins anew. It stands still while a row is open. */
 export function live(page, source, draw, every) {
   const [problem, content] = [h("div"), h("div.stack", h("p.loading", "Loading…"))];
   const element = h("div.stack", problem, content);
@@ -112,8 +117,10 @@ export function live(page, source, draw, every) {
       every,
       load,
       show(data) {
-        // What is loaded once may have a state of its own, such as open rows.
-        (every ? patch : fill)(content, draw(data));
+        if (hasData && !element.isConnected) return running.abort();
+        const hasOpenRow = content.querySelector(".details") != null;
+        // What is loaded once may have a state of its own.
+        if (!hasData || !hasOpenRow) (every && !hasOpenRow ? patch : fill)(content, draw(data));
         fill(problem);
         content.classList.remove("stale");
         hasData = true;
@@ -185,23 +192,27 @@ export function listing(page, { source, noun, columns, none, sorts, every = 2000
     list);
 }
 
-/** A modal form. `submit()` may throw, which keeps it open; what it returns is shown as a toast, and
- * false keeps it open too. Returns its button. */
+/** A modal form. `submit(change)` makes its requests with `change`; see `changesOfForm`. It may
+ * throw, which keeps the form open; what it returns is shown as a toast, and false keeps it open
+ * too. Returns its button. */
 export function dialog(title, content, action, submit) {
   const problem = h("div");
   const confirm = h("button.primary", action);
+  const change = changesOfForm();
   const onsubmit = async (event) => {
     event.preventDefault();
     confirm.disabled = true;
     fill(problem);
     try {
-      const said = await submit();
+      const said = await submit(change);
       if (said !== false) {
         toast(said);
         element.close();
+        dispatchEvent(new Event("changed"));
       }
     } catch (error) {
-      fill(problem, notice(error.message));
+      const mayHaveActed = error.status === 0 || error.status === 504;
+      fill(problem, notice([error.message, mayHaveActed && " It may have been done. Send it again unchanged: it is not done twice."]));
     }
     confirm.disabled = false;
   };
@@ -209,6 +220,9 @@ export function dialog(title, content, action, submit) {
     h("div.actions.end", button("Close", () => element.close()), confirm)));
   return confirm;
 }
+
+/** Calls `listener` whenever a form has changed something, while this page is shown. */
+export const afterChange = (page, listener) => addEventListener("changed", listener, { signal: page.signal });
 
 export function modal(label, content) {
   const element = h("dialog", { "aria-label": label, onclose: () => element.remove() }, content);

@@ -1,6 +1,6 @@
 // Throughput and lag of the last hour.
 
-import { api, hasSecret, json, poll, withQuery } from "./api.js";
+import { api, json, poll, withQuery } from "./api.js";
 import { h, patch } from "./dom.js";
 import { number, rate, short, time } from "./format.js";
 import { choice } from "./parts.js";
@@ -73,7 +73,7 @@ function plot(title, name, format, unit, span) {
 /** of: {topic}, {group}, {topic, queue}, or nothing for the whole cluster. */
 export function plots(page, of = {}) {
   // The history of `aegis ui` begins with the command, so an hour would be nearly empty.
-  const span = () => SPANS.find(([minutes]) => minutes === page.query.get("minutes")) ?? SPANS.at(hasSecret() ? -1 : 0);
+  const span = () => SPANS.find(([minutes]) => minutes === page.query.get("minutes")) ?? SPANS.at(page.me.is_local ? -1 : 0);
   const both = [
     plot("Throughput", "messages", rate, "messages", span),
     plot(of.queue ? "Queue length" : "Lag", "lag", number, of.queue ? "messages" : "messages behind", span),

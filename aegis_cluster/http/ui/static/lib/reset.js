@@ -1,6 +1,6 @@
 // The form that resets the offsets of a group: first a preview, and then exactly that.
 
-import { api, json, post, withQuery } from "./api.js";
+import { api, json, withQuery } from "./api.js";
 import { fill, h } from "./dom.js";
 import { count, number } from "./format.js";
 import { choice, dialog, field, notice, table } from "./parts.js";
@@ -49,9 +49,9 @@ export function resetGroup({ name, positions }) {
     confirm.classList.toggle("danger", Boolean(moves));
   }
 
-  async function submit() {
+  async function submit(change) {
     if (moves) {
-      await post(url, { moves }).finally(() => show(null));
+      await change(url, { moves }).finally(() => show(null));
       return `Reset the offsets of ${name}`;
     }
     const asked = query();

@@ -1,6 +1,6 @@
 // The form that publishes a new message, or a stored one with changes.
 
-import { Problem, api, post } from "./api.js";
+import { api } from "./api.js";
 import { h, visible } from "./dom.js";
 import { choice, dialog, field, link, to } from "./parts.js";
 
@@ -41,8 +41,6 @@ export function send(topic, message, remark) {
   controls.payload.autofocus = true;
   const before = Object.fromEntries(Object.entries(controls).map(([name, control]) => [name, control.value]));
   const isNew = (name) => !message || controls[name].value !== before[name];
-  // With the same key and body, a second try stores nothing twice.
-  const attempt = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") };
 
   function body() {
     const { key, form, payload, headers } = controls;
@@ -56,12 +54,9 @@ export function send(topic, message, remark) {
     return changes;
   }
 
-  async function submit() {
+  async function submit(change) {
     const name = controls.topic.value;
-    const { partition, offset } = await post(api`/topics/${name}/messages`, body(), attempt).catch((error) => {
-      if (error.status !== 0 && error.status !== 504) throw error;
-      throw new Problem(error.status, `${error.message} The message may be stored. Send it again unchanged: it is not stored twice.`);
-    });
+    const { partition, offset } = await change(api`/topics/${name}/messages`, body());
     return ["Stored as ", link(to`/topics/${name}/${partition}/${offset}`, `${name} ${partition}/${offset}`)];
   }
 

@@ -1,6 +1,6 @@
 // The forms that create, alter and delete a topic.
 
-import { api, json, post } from "./api.js";
+import { api } from "./api.js";
 import { fill, h } from "./dom.js";
 import { count, number } from "./format.js";
 import { choice, dialog, field, notice, to } from "./parts.js";
@@ -33,8 +33,8 @@ function optionFields({ me: { topic_options: options } }, present = {}) {
 
 export function createTopic(page) {
   const [input, options] = [h("input", { required: true, spellcheck: "false" }), optionFields(page)];
-  dialog("Create a topic", [field("Name", input), options], "Create", async () => {
-    const { name } = await post(api`/topics`, { name: input.value.trim(), ...options.checked() });
+  dialog("Create a topic", [field("Name", input), options], "Create", async (change) => {
+    const { name } = await change(api`/topics`, { name: input.value.trim(), ...options.checked() });
     page.go(to`/topics/${name}`);
     return `Created ${name}`;
   });
@@ -48,8 +48,8 @@ export function alterTopic(page, { name, partitions, replicas, options: present 
       "partitions" in changed && notice("Partitions cannot be removed again. Most keys move, so readers finish the present messages first. Kafka's clients may not.", "warn"),
       Object.keys(changed).some((option) => /^(?!local).*(retention|cleanup)/.test(option)) && notice("Messages that the new settings do not keep are deleted for good.", "warn"));
   };
-  dialog(`Settings of ${name}`, [options, warnings], "Save", async () => {
-    await json(api`/topics/${name}`, { method: "PATCH", body: options.checked() });
+  dialog(`Settings of ${name}`, [options, warnings], "Save", async (change) => {
+    await change(api`/topics/${name}`, options.checked(), "PATCH");
     page.go(to`/topics/${name}?tab=settings`);
     return `Changed ${name}`;
   });
@@ -64,9 +64,9 @@ export function deleteTopic(page, topic) {
     queues == null && notice("Its queues are deleted too. They cannot be listed now.", "warn"),
     queues?.length > 0 && notice(`This also deletes ${count(queues.length, "queue")} with all waiting and parked tasks: ${queues.join(", ")}.`, "warn"),
     field("Type its name to confirm", input),
-  ], "Delete", async () => {
+  ], "Delete", async (change) => {
     if (input.value.trim() !== name) throw new Error(`That is not ${name}.`);
-    await json(api`/topics/${name}`, { method: "DELETE" });
+    await change(api`/topics/${name}`, undefined, "DELETE");
     page.go(to`/topics`);
     return `Deleted ${name}`;
   }).classList.add("danger");

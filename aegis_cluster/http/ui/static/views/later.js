@@ -1,6 +1,6 @@
 // Messages that wait for their time.
 
-import { api, json, parseExactly, post, withQuery } from "../lib/api.js";
+import { api, json, parseExactly, withQuery } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { count, number, size, time } from "../lib/format.js";
 import { contents, keyOf, openable, preview } from "../lib/messages.js";
@@ -23,15 +23,15 @@ export function later(page) {
 
 export function waitingMessages(page, topic) {
   const cancel = ({ id, due }) =>
-    dialog("Cancel this message", h("p", `It is due at ${time(due)}, and will never be delivered.`), "Cancel the message", async () => {
-      const { cancelled } = await post(api`/later/${topic}/cancel`, { id });
+    dialog("Cancel this message", h("p", `It is due at ${time(due)}. If you cancel it, it is never delivered.`), "Cancel the message", async (change) => {
+      const { cancelled } = await change(api`/later/${topic}/cancel`, { id });
       list.reload();
       return cancelled ? "The message is cancelled." : "The message was no longer waiting.";
     });
   const draw = ({ messages }) => (messages.length
     ? [
       openable("Delayed messages", [["Due", (row) => when(row.due), "tight"], ["Key", keyOf, "key.wide"], ["Payload", preview, "rest"]],
-        messages, (row) => [contents(row), h("div.actions", button("Cancel this message", () => cancel(row)))]),
+        messages, (row) => [contents(row), row.may_cancel && h("div.actions", button("Cancel this message", () => cancel(row)))]),
       h("footer", muted(count(messages.length, "message"), messages.length === MESSAGES_MAX && "; there may be more")),
     ]
     : none());

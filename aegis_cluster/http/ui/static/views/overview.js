@@ -31,6 +31,10 @@ function nodes(cluster, { embedded }) {
   ], cluster.nodes);
 }
 
+function verdict({ attention, details }) {
+  return attention?.length > 0 && notice([`Needs attention: ${attention.join("; ")}.`, ...details].join("\n"));
+}
+
 function totals(cluster) {
   const up = cluster.nodes.filter((node) => node.alive).length;
   return figures(
@@ -61,10 +65,10 @@ function furthestBehind(page, { groups }) {
 }
 
 export function overview(page) {
-  const [top, list, troubled] = [h("div"), h("div"), explanations(page, "topic")];
+  const [top, list, troubled] = [h("div.stack"), h("div"), explanations(page, "topic")];
   watch(({ cluster, problem }) => {
     if (!cluster) return;
-    patch(top, totals(cluster));
+    patch(top, verdict(cluster), totals(cluster));
     patch(list, card("Nodes", nodes(cluster, page.me)));
     for (const part of [top, list]) part.classList.toggle("stale", Boolean(problem));
     troubled.of(cluster.troubled.slice(0, EXPLAINED_MAX));

@@ -1,13 +1,13 @@
 // Queues, and the messages that their workers have given up.
 
-import { api, json, parseExactly, post, withQuery } from "../lib/api.js";
+import { api, json, parseExactly, withQuery } from "../lib/api.js";
 import { fill, h, patch } from "../lib/dom.js";
 import { explanations } from "../lib/explanation.js";
 import { UNKNOWN, count, duration, number, withUnits } from "../lib/format.js";
 import { icon } from "../lib/icons.js";
 import { contents, keyOf, openable, positionLink, preview } from "../lib/messages.js";
 import {
-  badge, block, button, card, choice, command, dialog, empty, facts, figures, filter, heading, link, listing, live, muted, noneYet, notice, table, tabs, to, topicLink, when,
+  badge, block, button, card, choice, command, dialog, empty, facts, failedCount, figures, filter, heading, link, listing, live, muted, noneYet, notice, table, tabs, to, topicLink, when,
 } from "../lib/parts.js";
 import { plots } from "../lib/plot.js";
 import { send } from "../lib/send.js";
@@ -16,6 +16,7 @@ import { waitingMessages } from "./later.js";
 import { taskList } from "./tasks.js";
 
 const PAGE_SIZE = 50;
+const LETTERS_EVERY_MS = 5000;
 
 const deadCount = ({ dead_letters, unknown }) => h("span", { title: unknown }, number(dead_letters));
 
@@ -37,8 +38,8 @@ export function queueList(page, topic) {
       ["Workers", (row) => number(row.consumers), "number.wide"],
       ["Unsettled", (row) => number(row.lag), "number"],
       ["In work", (row) => number(row.held), "number.wide"],
-      ["Parked", (row) => number(row.parked), "number.wide"],
-      ["Dead letters", deadCount, "number"],
+      ["Failed", failedCount, "number"],
+      ["Dead letters", deadCount, "number.wide"],
       ["Dead letters in", (row) => (row.dead_letter_topic ? topicLink(row.dead_letter_topic) : UNKNOWN), "wide"],
     ],
     none: () => noneYet(page, "queues", "A worker creates one with ", command("engine.persistent_subscription(…)"), "."),
@@ -47,17 +48,17 @@ export function queueList(page, topic) {
 
 export const queues = (page) => [heading("Queues"), queueList(page)];
 
-function deadLetters(page, topic, name) {
+function deadLetters(page, { topic, name, may_repair, may_publish }) {
   const url = api`/queues/${topic}/${name}`;
 
-  const replay = (title, text, body) => dialog(title, h("p", text), "Replay", async () => {
-    const { replayed, remarks } = await post(`${url}/replay`, body);
+  const replay = (title, text, body) => dialog(title, h("p", text), "Replay", async (change) => {
+    const { replayed, remarks } = await change(`${url}/replay`, body);
     list.reload();
     return [`${count(replayed, "message")} replayed.`, ...remarks].join(" ");
   });
 
-  const dismiss = (title, text, body) => dialog(title, h("p", text), "Dismiss", async () => {
-    const done = await post(`${url}/dismiss`, body);
+  const dismiss = (title, text, body) => dialog(title, h("p", text), "Dismiss", async (change) => {
+    const done = await change(`${url}/dismiss`, body);
     list.reload();
     return `${count(done.count, "message")} dismissed.`;
   });
@@ -67,9 +68,9 @@ function deadLetters(page, topic, name) {
     message ? contents(message) : h("p.muted", "The message itself is no longer stored, or you may not read it."),
     is_unwritten && h("p.muted", "The next worker moves it to the topic of dead letters. Then it can be replayed."),
     h("div.actions",
-      !is_unwritten && button("Replay", () => replay("Replay this message", `The queue ${name} gets ${partition}/${offset} again, unchanged.`, { messages: [{ partition, offset }] })),
-      !is_unwritten && button("Dismiss", () => dismiss("Dismiss this message", `${partition}/${offset} leaves this list, and cannot be replayed afterwards.`, { messages: [{ partition, offset }] })),
-      message && button([icon("send"), "Edit and send again"], () =>
+      may_repair && !is_unwritten && button("Replay", () => replay("Replay this message", `The queue ${name} gets ${partition}/${offset} again, unchanged.`, { messages: [{ partition, offset }] })),
+      may_repair && !is_unwritten && button("Dismiss", () => dismiss("Dismiss this message", `${partition}/${offset} leaves this list, and cannot be replayed afterwards.`, { messages: [{ partition, offset }] })),
+      may_publish && message && button([icon("send"), "Edit and send again"], () =>
         send(topic, message, `This publishes a new message, which every queue of ${topic} gets. The letter stays in this list.`))),
   ];
 
@@ -107,18 +108,18 @@ function deadLetters(page, topic, name) {
 
   const parameters = () => ({ q: page.query.get("q"), sort: page.query.get("sort"), skip: skip(), limit: PAGE_SIZE });
   const load = (signal) => json(withQuery(`${url}/dead`, parameters()), { signal, parse: parseExactly });
-  const list = live(page, load, draw);
+  const list = live(page, load, draw, LETTERS_EVERY_MS);
   return h("section.card",
     h("header", filter(page, "Search errors, keys and payloads", list.reload),
       h("div.actions",
         choice("Order", [["newest", "Newest first"], ["oldest", "Oldest first"]], page.query.get("sort"), (sort) => change({ sort, skip: null })),
         button("Refresh", list.reload),
-        button("Dismiss all", () => dismiss("Dismiss all", `All dead and parked messages of ${name} leave this list, also those that the search hides. They cannot be replayed afterwards.`, { all: true })),
-        button("Replay all", () => replay("Replay all", `The queue ${name} gets all its dead and parked messages again, also those that the search hides.`, { all: true })))),
+        may_repair && button("Dismiss all", () => dismiss("Dismiss all", `All dead and parked messages of ${name} leave this list, also those that the search hides. They cannot be replayed afterwards.`, { all: true })),
+        may_repair && button("Replay all", () => replay("Replay all", `The queue ${name} gets all its dead and parked messages again, also those that the search hides.`, { all: true })))),
     list);
 }
 
-const runningJobs = (page, topic, name) => listing(page, {
+const runningJobs = (page, { topic, name }) => listing(page, {
   source: api`/queues/${topic}/${name}/running`,
   noun: "jobs",
   every: 1000,
@@ -146,27 +147,45 @@ function workers(queue) {
 }
 
 /** The buttons that act on a whole queue. */
-function controls({ topic, name, paused }, reload) {
-  const ask = (title, text, action, send) => () => dialog(title, h("p", text), action, async () => {
-    const said = await send(api`/queues/${topic}/${name}`);
+function controls({ topic, name, paused, may_pause, may_repair }, reload) {
+  const ask = (title, text, action, verb, said) => () => dialog(title, h("p", text), action, async (change) => {
+    const done = await change(api`/queues/${topic}/${name}/${verb}`, {});
     reload();
-    return said;
+    return said(done);
   });
   const pause = ask("Pause this queue", `No worker gets a message of ${name} until it is resumed. Running handlers finish, and new messages wait.`, "Pause the queue",
-    (url) => post(`${url}/pause`, {}).then(() => "The queue is paused."));
+    "pause", () => "The queue is paused.");
   const resume = ask("Resume this queue", `The workers of ${name} get its messages again.`, "Resume the queue",
-    (url) => post(`${url}/resume`, {}).then(() => "The queue is resumed."));
+    "resume", () => "The queue is resumed.");
   const purge = ask("Purge this queue", `All waiting, retrying and delayed messages of ${name} are dropped, and its tasks among them are cancelled. Running and failed ones stay. This cannot be undone.`, "Purge the queue",
-    (url) => post(`${url}/purge`, {}).then((done) => `${count(done.count, "message")} dropped.`));
-  return [paused && badge("Paused", "warn"), paused ? button("Resume", resume) : button("Pause", pause), button("Purge", purge)];
+    "purge", (done) => `${count(done.count, "message")} dropped.`);
+  return [
+    paused && badge("Paused", "warn"),
+    may_pause && (paused ? button("Resume", resume) : button("Pause", pause)),
+    may_repair && button("Purge", purge),
+  ];
+}
+
+/** people: the content of the tab for workers. */
+function sections(page, queue, people) {
+  const offered = [
+    queue.may_read && ["dead", "Dead letters", () => deadLetters(page, queue)],
+    ["running", "Running jobs", () => runningJobs(page, queue)],
+    queue.may_read && ["tasks", "Tasks", () => taskList(page, queue.topic)],
+    queue.may_read && ["waiting", "Delayed messages", () => waitingMessages(page, queue.topic)],
+    ["workers", "Workers", () => people],
+  ].filter(Boolean);
+  const [, , content] = offered.find(([value]) => value === page.query.get("tab")) ?? offered[0];
+  return [tabs(page, offered), content()];
 }
 
 export function queue(page, topic, name) {
-  const [why, people, actions] = [explanations(page, "subscription"), h("div.stack"), h("div.actions")];
+  const [why, people, actions, rest] = [explanations(page, "subscription"), h("div.stack"), h("div.actions"), h("div.stack")];
   let wasPaused;
   const summary = live(page, api`/queues/${topic}/${name}`, (queue) => {
     if (queue.lag) why.of([`${topic}/${name}`]); // it stays, or the page would jump with each message
     patch(people, workers(queue));
+    if (!rest.firstChild) fill(rest, sections(page, queue, people));
     if (queue.paused !== wasPaused) fill(actions, controls(queue, () => summary.reload()));
     wasPaused = queue.paused;
     return figures(["Workers", number(queue.consumers)], ["Unsettled", number(queue.lag)], ["In work", number(queue.held)],
@@ -174,13 +193,11 @@ export function queue(page, topic, name) {
       ["Parked", number(queue.parked), queue.parked ? "warn" : ""],
       ["Dead letters", deadCount(queue), queue.dead_letters ? "bad" : ""]);
   }, 1000);
-  const tab = page.query.get("tab");
   return [
     heading(name, { under: [link(to`/queues`, "Queues"), " / ", topicLink(topic)], actions }),
     summary,
     why,
     plots(page, { topic, queue: name }),
-    tabs(page, [["dead", "Dead letters"], ["running", "Running jobs"], ["tasks", "Tasks"], ["waiting", "Delayed messages"], ["workers", "Workers"]]),
-    tab === "workers" ? people : tab === "waiting" ? waitingMessages(page, topic) : tab === "tasks" ? taskList(page, topic) : (tab === "running" ? runningJobs : deadLetters)(page, topic, name),
+    rest,
   ];
 }

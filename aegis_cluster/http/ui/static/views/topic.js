@@ -7,7 +7,7 @@ import { explanations } from "../lib/explanation.js";
 import { count, duration, number, size, stored, topicRate, withUnits } from "../lib/format.js";
 import { icon } from "../lib/icons.js";
 import { messageTable } from "../lib/messages.js";
-import { badge, button, card, empty, facts, field, figures, heading, lagOf, link, live, noneYet, notice, table, tabs, to } from "../lib/parts.js";
+import { afterChange, badge, button, card, empty, facts, field, figures, heading, lagOf, link, live, noneYet, notice, table, tabs, to } from "../lib/parts.js";
 import { plots } from "../lib/plot.js";
 import { conditionsForm, conditionsOf, results } from "../lib/search.js";
 import { send } from "../lib/send.js";
@@ -88,10 +88,12 @@ function kept({ cleanup, retention_ms, retention_bytes }) {
   return [retention_ms && duration(retention_ms / 1000), retention_bytes && size(retention_bytes)].filter(Boolean).join(", ") || "All";
 }
 
-const TABS = [
+const READING_TABS = [
   ["messages", "Messages", messages],
   ["tail", "Live tail", arriving],
   ["keys", "Keys", keys],
+];
+const OTHER_TABS = [
   ["consumers", "Consumers", consumers],
   ["partitions", "Partitions", partitions],
   ["settings", "Settings", settings],
@@ -99,18 +101,21 @@ const TABS = [
 
 export function topic(page, name) {
   const [actions, content, trouble] = [h("div.actions"), h("div.stack"), explanations(page, "topic")];
-  const tab = (TABS.find(([value]) => value === page.query.get("tab")) ?? TABS[0])[2];
   let newest;
 
   function begin(topic) {
-    const mayWrite = topic.may.write;
+    const { read: mayRead, write: mayWrite } = topic.may;
+    const offered = mayRead ? [...READING_TABS, ...OTHER_TABS] : OTHER_TABS;
+    const tab = (offered.find(([value]) => value === page.query.get("tab")) ?? offered[0])[2];
+    const show = () => fill(content, tabs(page, offered), tab(page, { name, mayWrite }));
     fill(actions,
-      topic.holds_events && h("a.button", { href: to`/streams/${name}` }, icon("streams"), "Streams"),
-      page.me.sql && h("a.button", { href: queryAddress(topic.table) }, icon("sql"), "Query"),
+      mayRead && topic.holds_events && h("a.button", { href: to`/streams/${name}` }, icon("streams"), "Streams"),
+      mayRead && page.me.sql && h("a.button", { href: queryAddress(topic.table) }, icon("sql"), "Query"),
       mayWrite && button([icon("send"), "Publish"], () => send(name)),
       topic.may_alter && button("Edit settings", () => alterTopic(page, newest)),
       topic.may_delete && button("Delete topic", () => deleteTopic(page, newest)));
-    fill(content, tabs(page, TABS), tab(page, { name, mayWrite }));
+    show();
+    if (tab === messages || tab === keys) afterChange(page, show); // the others follow by themselves
   }
 
   const summary = live(page, api`/topics/${name}`, (topic) => {
