@@ -37,7 +37,7 @@ def keys_have_moved(application_id: str, topic: str, kept: int, count: int) -> C
     without a boundary."""
     return ConfigError(
         f"Topic {topic} had {kept} partitions when the state of {application_id} began, and has"
-        f" {count} now. It was created again, or grew before `aegis cluster finalize`, so the"
+        f" {count} now. It was created again, or grew before release 0.7, so the"
         " cluster does not know where keys have moved, and their state cannot follow. To start"
         f" without state, run `aegis stream reset {application_id}` as a user who may delete its"
         " topics, or give it another application_id. Add a key_by() before its steps with state,"
