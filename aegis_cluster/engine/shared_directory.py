@@ -47,8 +47,6 @@ from aegis_cluster.wire.messages.records import AskMetadata
 
 STANDBY_S: Final = 0.05
 """The interval at which a process tries to become the server."""
-HEAD_START_S: Final = 0.25
-"""Processes of release 0.4 show no rank. All but the best leave them this time to take over."""
 SERVING_S: Final = 0.2
 """The interval at which the server looks for a better one."""
 PROBE_S: Final = 2.5
@@ -234,14 +232,7 @@ class SharedDirectory:
 
     def _takes_over(self, server: RealLock, succession: ServerElection) -> bool:
         """Take the server's lock, if it is free and no better process wants it."""
-        if succession.has_better() or not server.acquire():
-            return False
-        if not (succession.rank and self._has_server.is_set()):
-            return True
-        server.unlock()
-        return (
-            not self._ends.wait(HEAD_START_S) and not succession.has_better() and server.acquire()
-        )
+        return not succession.has_better() and server.acquire()
 
     def _count_as_user(self, users: RealLock) -> None:
         """Take the shared lock, which a new server has exclusively for a moment."""

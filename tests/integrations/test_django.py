@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from aegis_cluster import ConfigError, sync
 from aegis_cluster.client.message import from_ms, now_ms
-from aegis_cluster.integrations.django.legacy.store import TaskStore
 from aegis_cluster.integrations.django.record import TaskRecord
+from aegis_cluster.integrations.django.upgrades.store import TaskStore
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.postgres_server import postgres
 from aegis_cluster.testing.simulator.scheduler import SECOND

@@ -68,7 +68,7 @@ from aegis_cluster.cdc.mysql.snapshots import QUEUED_MAX, LogEnd, SnapshotReques
 from aegis_cluster.cdc.mysql.stream import ChangeStream
 from aegis_cluster.cdc.mysql.tables import ColumnTypeMismatch, TableReader
 from aegis_cluster.cdc.mysql.takeover import Overlap
-from aegis_cluster.cdc.mysql.upgrade import wrong_tables
+from aegis_cluster.cdc.mysql.upgrades import wrong_tables
 from aegis_cluster.cdc.names import hint
 from aegis_cluster.cdc.source import (
     CHUNK_BYTES,

@@ -17,7 +17,7 @@ from aegis_cluster.client.subscriptions.record_reader import RecordReader, numbe
 from aegis_cluster.client.tasks.delayed import due_ms_of
 from aegis_cluster.client.tasks.overdue import find_overdue
 from aegis_cluster.client.tasks.results import decode_value, has_seal
-from aegis_cluster.client.tasks.unlinked import is_lost
+from aegis_cluster.client.tasks.upgrades import is_lost
 from aegis_cluster.errors import CorruptRecord, Forbidden
 from aegis_cluster.wire.messages.delayed import SCHEDULE
 from aegis_cluster.wire.messages.subscriptions import DECLINED, SUSPENDED

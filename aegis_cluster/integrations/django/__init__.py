@@ -4,7 +4,7 @@
 
 - `backend`: enqueues, cancels and looks up. `options`: those of one task. `record`: its state.
 - `execution` runs tasks, by `calling`. `worker`: what each process of the command loads, after its
-  `setup`. `admin`: the list of tasks. `outbox`: tasks in transactions. `legacy`: the tasks of
+  `setup`. `admin`: the list of tasks. `outbox`: tasks in transactions. `upgrades`: the tasks of
   release 0.4.
 
 Nothing connects at import, or in `manage.py check`.

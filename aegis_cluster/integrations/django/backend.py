@@ -41,10 +41,10 @@ from aegis_cluster.client.subscriptions.descriptions import RULE_OF, without_rem
 from aegis_cluster.client.subscriptions.providing import ensure_queue
 from aegis_cluster.client.tasks.planned import PlannedTask
 from aegis_cluster.errors import AegisError, ConfigError, UnsupportedVersion
-from aegis_cluster.integrations.django.legacy.store import TaskStore, id_for, is_legacy
 from aegis_cluster.integrations.django.options import OwnOptions, options_of
 from aegis_cluster.integrations.django.outbox import Outbox
 from aegis_cluster.integrations.django.record import TaskRecord, record_of
+from aegis_cluster.integrations.django.upgrades.store import TaskStore, id_for, is_legacy
 from aegis_cluster.integrations.topics import ensure_topic
 from aegis_cluster.sync.engine import portal_and_engine
 from aegis_cluster.sync.lazy_engine import LazyEngine

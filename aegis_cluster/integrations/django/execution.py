@@ -38,9 +38,9 @@ from aegis_cluster.integrations.django.calling import (
     is_late,
     wait_for_databases,
 )
-from aegis_cluster.integrations.django.legacy.attempts import LegacyAttempts
 from aegis_cluster.integrations.django.options import options_of
 from aegis_cluster.integrations.django.record import TaskRecord, error_entry, error_in, record_of
+from aegis_cluster.integrations.django.upgrades.attempts import LegacyAttempts
 
 if TYPE_CHECKING:
     from aegis_cluster.background.parts import Runnable

@@ -241,7 +241,7 @@ class NamedTask(Message):
 
     @property
     def expires_in_ms(self) -> int:
-        """Return `lapses_ms`, unless a client of release 0.5 has put the retention there."""
+        """Return `lapses_ms`, unless release 0.5 has stored the retention there."""
         is_retention = self.lapses_ms == self.keep_ms - TASK_RESULT_MS_DEFAULT
         return TASK_KEPT_MS_MAX if is_retention else self.lapses_ms
 

@@ -30,8 +30,8 @@ from aegis_cluster.client.subscriptions.postponing import Postpone
 from aegis_cluster.client.subscriptions.runner import GRACE_S, TimeLimitExceeded
 from aegis_cluster.integrations.django.backend import TaskBackend, as_json
 from aegis_cluster.integrations.django.calling import UNSTORABLE, call, is_late, wait_for_databases
-from aegis_cluster.integrations.django.legacy.store import TaskStore, id_for
 from aegis_cluster.integrations.django.record import TaskRecord, error_in
+from aegis_cluster.integrations.django.upgrades.store import TaskStore, id_for
 from aegis_cluster.limits import SUBSCRIPTION_TRACE_CHARS_MAX
 
 if TYPE_CHECKING:
