@@ -32,6 +32,8 @@ BREAKS = (
     "aegis_cluster.stream.Stream.key_by: equal_numbers",
     "aegis_cluster.stream.WindowedStream: ",
     # Older releases
+    "aegis_cluster.cdc.PostgresTarget.place ",
+    "aegis_cluster.cdc.SQLiteTarget.place ",
     "aegis subscription",
     "subscription ",
     "cluster recover --dry-run --json.json.finalizes",

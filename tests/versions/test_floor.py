@@ -3,11 +3,13 @@
 import json
 import subprocess
 import sys
+import zlib
 
 import pytest
 
 from aegis_cluster import versions
 from aegis_cluster.errors import UnsupportedVersion
+from aegis_cluster.node.directory.run_file import RUN_NAME
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of, load_nodes
 from aegis_cluster.sync import StreamingEngine
 from chaos.rolling.programs import TODAY, CommandFailed, released
@@ -29,8 +31,10 @@ asyncio.run(main())
 REMEDY = "Run `aegis cluster finalize` while all of them run release 0.7"
 
 
-def files_of(node) -> dict:
-    return {path: path.read_bytes() for path in node.config.data.rglob("*") if path.is_file()}
+def files_of(node) -> set:
+    """All but the note of which process was started last."""
+    paths = [p for p in node.config.data.rglob("*") if p.is_file() and p.name != RUN_NAME]
+    return {(str(path), zlib.crc32(path.read_bytes())) for path in paths}
 
 
 def test_older_clients_are_told_what_to_install(old, tmp_path):
@@ -68,7 +72,7 @@ def test_a_cluster_that_was_never_finalized_is_not_upgraded_node_by_node(old, tm
             TODAY.aegis(folder, "node", "run", "--config", str(first.file))
         with pytest.raises(CommandFailed, match=REMEDY):
             TODAY.aegis(folder, "cluster", "up")
-        assert files_of(first) == before
+        assert files_of(first) ^ before == set()
 
         old.aegis(folder, "cluster", "up")
         assert status()["release"]["finalized"] == "0.2"
@@ -93,7 +97,7 @@ def test_a_node_does_not_start_beside_those_of_an_older_release(old, tmp_path, r
         before = files_of(first)
         with pytest.raises(CommandFailed, match=remedy):
             TODAY.aegis(folder, "node", "run", "--config", str(first.file))
-        assert files_of(first) == before
+        assert files_of(first) ^ before == set()
         TODAY.aegis(folder, "cluster", "down")
         TODAY.aegis(folder, "cluster", "up")
     finally:
