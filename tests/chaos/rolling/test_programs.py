@@ -39,8 +39,8 @@ def test_each_process_imports_the_package_of_its_release(old: Program, tmp_path:
 
 @pytest.mark.usefixtures("old")
 @pytest.mark.processes
-def test_the_client_module_can_be_imported_in_every_release(tmp_path: Path) -> None:
-    for program in (*map(released, programs.COMMITS), TODAY):
+def test_the_client_module_can_be_imported_in_both_releases(old: Program, tmp_path: Path) -> None:
+    for program in (old, TODAY):
         command = [sys.executable, "-P", "-c", "import chaos.rolling.client"]
         done = subprocess.run(
             command, cwd=tmp_path, env=program.environment, capture_output=True, text=True
