@@ -88,6 +88,7 @@ def _settings(case: Case, directory: Path, port: int) -> dict[str, str]:
     if case.gateways:
         settings["kafka"] = f"127.0.0.1:{port + _KAFKA}"
         settings["http_metrics"] = f"127.0.0.1:{port + _METRICS}"
+        settings["without_login"] = "kafka,http_metrics"
     return {f"AEGIS_{key.upper()}": str(value) for key, value in settings.items()}
 
 

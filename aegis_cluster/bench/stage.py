@@ -118,6 +118,7 @@ async def running_stage(
     kafka: bool = False,
     secure: bool = False,
     tls: tuple[Path, Path] | None = None,
+    kafka_login: bool = True,
 ) -> AsyncIterator[Stage]:
     """Start nodes with their data in `directory`, and stop them at the end.
 
@@ -125,6 +126,7 @@ async def running_stage(
     kafka: whether the nodes serve Kafka clients, too.
     secure: whether they have keys; the settings must then name those of the client.
     tls: the certificate and the key of their gateways.
+    kafka_login: whether nodes with keys ask Kafka's clients for one.
     """
     cluster = LocalCluster(directory, probe=probe, notify=lambda _: None)
     base_port = free_base_port(nodes)
@@ -134,6 +136,8 @@ async def running_stage(
     for node in ensure_nodes(directory, wanted):
         text = node.file.read_text(encoding="utf-8")
         changed = text.replace('durability = "fsync"', f'durability = "{durability}"')
+        if not kafka_login:
+            changed = changed.replace("kafka_users = true", 'without_login = ["kafka"]')
         if tls is not None:
             certificate, key = (json.dumps(str(path)) for path in tls)
             changed += f"\n[node.tls]\ncertificate = {certificate}\nkey = {key}\n"

@@ -73,7 +73,7 @@ class Run:
         Path("values.json").write_text(json.dumps(VALUES))
         _helm("install --values values.json")
         _aegis(f"topic create {TOPIC} --partitions {PARTITIONS} --replication-factor 3")
-        _aegis("user add shop", self._password)
+        _aegis(f"user add shop --producer --topic {TOPIC}", self._password)
         authority = _get("secret aegis-tls")["data"]["ca.crt"]
         Path("ca.crt").write_bytes(base64.b64decode(authority))
         self._credential = _aegis("keys issue shop").strip()
@@ -159,7 +159,7 @@ class Run:
 
     def _run_worker(self) -> None:
         _aegis("topic create mails")
-        credential = _aegis("keys issue mailer")
+        credential = _aegis("keys issue mailer --consumer --topic mails --queue senders")
         kubectl("create secret generic mailer --from-file=credential=/dev/stdin", credential)
         kubectl(f"apply -f '{CHART}/examples/worker.yaml'")
         kubectl(f"rollout status deployment/mailer --timeout {WAIT_MAX_S}s")

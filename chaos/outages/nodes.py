@@ -42,6 +42,7 @@ data = "../data-{host}"
 peers = {peers}
 kafka = "{address}:{kafka}"
 insecure = true # only for Kafka's clients
+without_login = ["kafka"]
 
 [node.security]
 key = "keys/node-{host}.key"

@@ -132,8 +132,6 @@ def test_a_door_with_logins_rules_a_renewed_certificate_and_an_address_for_metri
         assert "\naegis_node_certificate_expiry_timestamp_seconds " in of_node
         assert get(f"https://{metrics}/subjects", trusting)[0] == 404
         assert get(f"{url}/metrics", trusting)[0] == 401
-        log = tmp_path / "data" / "node-1" / "node.log"
-        wait_until(lambda: "The ACLs do not apply to" in log.read_text(), "the node warns")
     finally:
         node.down()
 

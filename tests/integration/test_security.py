@@ -80,7 +80,7 @@ def directory(tmp_path: Path, node: str) -> Path:
     keys = tmp_path / "keys"
     for accepted in ("peers", "clients"):
         (keys / accepted).mkdir(parents=True)
-    for name, accepted in (("node-1", "peers"), ("alice", "clients")):
+    for name, accepted in (("node-1", "peers"), ("admin", "clients")):
         pair = new_pair(name)
         write_new_pair(pair, keys)
         write_public(pair, keys / accepted / f"{name}.pub")
@@ -101,7 +101,7 @@ def test_a_node_without_keys_refuses_to_listen_beyond_this_machine(tmp_path: Pat
 def test_a_node_with_keys_accepts_only_known_clients(tmp_path: Path) -> None:
     script = f"""
     trap 'aegis cluster down' EXIT
-    export AEGIS_STREAMING__SECURITY__KEY=$PWD/keys/alice.key
+    export AEGIS_STREAMING__SECURITY__KEY=$PWD/keys/admin.key
     export AEGIS_STREAMING__SECURITY__SERVERS=$PWD/keys/peers
     aegis cluster up
     aegis topic create orders

@@ -27,7 +27,9 @@ def prepare() -> str:
 async def running(place: Path, *, synced: bool, encrypted: bool = False) -> AsyncIterator[Gateways]:
     """Run a cluster in a directory. synced: each write is synced before it is acknowledged.
     encrypted: the client uses TLS, and all other links have keys."""
-    options: dict[str, Any] = {"secure": True, "tls": certify(place)} if encrypted else {}
+    options: dict[str, Any] = {}
+    if encrypted:
+        options = {"secure": True, "tls": certify(place), "kafka_login": False}
     settings = tls_of_clients(options["tls"][0]) if encrypted else {}
     async with nodes_in(place, synced=synced, kafka=True, **options) as stage:
         yield Gateways(stage, settings)

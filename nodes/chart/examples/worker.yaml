@@ -1,6 +1,7 @@
 # A worker for the release `aegis`, in the same namespace:
 #   kubectl exec aegis-0 -c node -- aegis topic create mails
-#   kubectl exec aegis-0 -c node -- aegis keys issue mailer |
+#   kubectl exec aegis-0 -c node -- \
+#       aegis keys issue mailer --consumer --topic mails --queue senders |
 #       kubectl create secret generic mailer --from-file=credential=/dev/stdin
 #   kubectl apply -f worker.yaml
 # Your own image would have the code, and need no ConfigMap.

@@ -15,7 +15,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 def test_cluster_up_starts_it_with_keys_and_a_topic_is_restored_into_it(orders):
     new, port = Directory(orders.new, 0), free_base_port()
     options = ("--nodes", 2, "--secure", "--base-port", port, "--json")
-    restored = json.loads(orders.restore("--into", orders.new, *options))
+    said = orders.restore("--into", orders.new, *options)
+    restored, _ = json.JSONDecoder().raw_decode(said)  # its notes follow
     try:
         new.run("cluster", "up", "--timeout", "90s")
         assert new.status()["cluster_id"] == restored["cluster_id"]

@@ -27,6 +27,7 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
 REFUSED = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+ISSUE = "keys issue billing --producer --viewer --topic t"
 AEGIS = str(Path(sys.executable).with_name("aegis"))
 
 
@@ -127,8 +128,9 @@ def test_empty_nodes_wait_for_init_and_the_first_may_lose_its_disk(machines):
     first = json.loads(machines.run("cluster init --timeout 3m --json"))
     machines.run("topic create t --partitions 1")
     machines.run("publish t", lines='"first"')
-    credential = machines.run("keys issue billing").strip()
+    credential = machines.run(ISSUE).strip()
     machines.ready()
+    machines.run("acl add --user ANONYMOUS --viewer --topic t")
     with Wire(f"127.0.0.2:{machines.port + 8}") as wire:
         ask_until(wire, MetadataRequest(None), lambda answer: len(answer.brokers) == 3)
     machines.stop(1, wipe=True)
@@ -143,7 +145,7 @@ def test_empty_nodes_wait_for_init_and_the_first_may_lose_its_disk(machines):
 @pytest.mark.release
 def test_an_application_writes_through_a_rotation(machines, monkeypatch):
     machines.create_cluster()
-    machines.run("keys issue billing --out billing.credential")
+    machines.run(f"{ISSUE} --out billing.credential")
     monkeypatch.setenv("AEGIS_CREDENTIAL_FILE", "billing.credential")
     with StreamingEngine.connect(machines.bootstrap, request_timeout=100) as engine:
         monkeypatch.delenv("AEGIS_CREDENTIAL_FILE")
@@ -200,7 +202,7 @@ def test_two_empty_disks_do_not_outvote_the_third(machines):
 @pytest.mark.release
 def test_status_recover_and_credentials_know_nodes_that_wait(machines):
     machines.create_cluster()
-    credential = {"secret": "", "credential": machines.run("keys issue billing").strip()}
+    credential = {"secret": "", "credential": machines.run(ISSUE).strip()}
     machines.ready()
     machines.stop(2, 3, wipe=True)
     machines.start(2, 3)
@@ -245,7 +247,7 @@ def test_a_refused_namesake_and_a_copy_never_replace_their_original(machines):
 def test_acls_hold_for_credentials_and_for_gateways(machines):
     machines.create_cluster()
     credential = {"secret": "", "credential": machines.run("keys issue billing").strip()}
-    machines.run("acl enable")
+    machines.run("acl add --user ANONYMOUS --allow read --topic other")
     assert "billing" in machines.run("publish t", lines="2", works=False, **credential)
     with Wire(f"127.0.0.2:{machines.port + 8}") as wire:
         ask_until(wire, metadata("t"), lambda answer: answer.topics[0].error_code == REFUSED)
@@ -274,7 +276,7 @@ def test_an_initial_member_that_never_started_is_decommissioned(machines):
 @pytest.mark.release
 def test_the_manuals_restore_names_the_credentials_that_it_brings_back(machines):
     machines.create_cluster()
-    credential = {"secret": "", "credential": machines.run("keys issue billing").strip()}
+    credential = {"secret": "", "credential": machines.run(ISSUE).strip()}
     for line in ("keys issue former", "user remove former", "backup create backups"):
         machines.run(line)
     machines.stop(1, 2, 3, wipe=True)
@@ -289,7 +291,7 @@ def test_the_manuals_restore_names_the_credentials_that_it_brings_back(machines)
 
 def test_a_backup_is_restored_into_waiting_nodes(machines):
     machines.create_cluster()
-    credential = {"secret": "", "credential": machines.run("keys issue billing").strip()}
+    credential = {"secret": "", "credential": machines.run(ISSUE).strip()}
     machines.run("backup create backups")
     second = {"host": "127.0.0.2", "base_port": machines.port, "name": "n2", "data": "2"}
     restore = partial(machines.run, "backup restore backups --waiting-node --json", **second)

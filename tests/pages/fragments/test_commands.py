@@ -273,7 +273,7 @@ def test_backups_and_the_users_of_a_restored_cluster(engine, tmp_path, monkeypat
     enter, restore, up = fragment("operations/backup", "mkdir", archive).splitlines()
     monkeypatch.chdir(run(["sh", "-c", f"{enter} && pwd"], tmp_path).strip())
     monkeypatch.delenv("AEGIS_BOOTSTRAP")
-    aegis(f"{restore} --base-port {free_base_port()}")
+    aegis(f"{restore} --secure --base-port {free_base_port()}")
     with local_cluster(up):
         aegis(fragment("operations/deployment", "--ready"))
         issue, export = fragment("operations/security", "keys issue").splitlines()
