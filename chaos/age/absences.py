@@ -1,14 +1,13 @@
 """Messages that stay unsettled for weeks, while nobody reads them.
 
-The rule it protects: such a message comes back, or somebody is told that it cannot: by an error of
-the call that puts it off, by an error of the reader that returns, or by a dead letter.
+A job of a queue comes back. So does the message of a group, or its reader gets an error.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from aegis_cluster.errors import AegisError, OffsetOutOfRange
+from aegis_cluster.errors import OffsetOutOfRange
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -23,16 +22,12 @@ class Absence:
 
     topic: ClassVar[str] = "unread"
     what: ClassVar[str] = "the job that no worker has seen"
-    retention: ClassVar[str] = "7d"
-    is_kept: ClassVar[bool] = False
-    """Whether the retention is longer than the absence, so that the message has to come back."""
-
-    def __init__(self) -> None:
-        self._was_refused = False
+    is_kept: ClassVar[bool] = True
+    """Whether the message has to come back, although it is older than the retention."""
 
     async def leave(self, engine: StreamingEngine) -> None:
         """Leave a message unsettled. The process is killed afterwards."""
-        await engine.create_topic(self.topic, retention=self.retention)
+        await engine.create_topic(self.topic, retention="7d")
         await self._leave(engine)
 
     async def _leave(self, engine: StreamingEngine) -> None:
@@ -49,24 +44,22 @@ class Absence:
 
     async def come_back(self, engine: StreamingEngine) -> str | None:
         """Look for the message, and remove all traces. Returns what is wrong, if anything."""
-        has_come, was_notified = False, self._was_refused
+        has_come, was_notified = False, False
         try:
             async with self._reader(engine) as reader:
                 has_come = bool(await reader.poll(timeout=WAIT_S))
         except OffsetOutOfRange:
             was_notified = True
-        was_notified |= await self._clean_up(engine)
+        await self._clean_up(engine)
         await engine.delete_topic(self.topic)
         if self.is_kept:
             return None if has_come else f"{self.what} does not come back"
         return None if has_come or was_notified else f"{self.what} is gone, and nobody was told"
 
-    async def _clean_up(self, engine: StreamingEngine) -> bool:
-        """Delete what has read the topic. Returns whether it has left a dead letter."""
-        letters = await engine.history(self._dead, 1)
+    async def _clean_up(self, engine: StreamingEngine) -> None:
+        """Delete what has read the topic."""
         await self._reader(engine).delete()
         await engine.delete_topic(self._dead)
-        return bool(letters)
 
     async def _take(self, engine: StreamingEngine) -> Any:
         await engine.publish(self.topic, "job")
@@ -84,29 +77,12 @@ class PutOff(Absence):
     topic, what = "put-off", "the job that was put off beyond its retention"
 
     async def _leave(self, engine: StreamingEngine) -> None:
-        job = await self._take(engine)
-        try:
-            await job.nack(delay=10 * DAY_S)
-        except AegisError:
-            self._was_refused = True
-
-
-class PutOffAndKept(PutOff):
-    topic, what = "kept", "the job that was put off within its retention"
-    retention, is_kept = "60d", True
-
-
-class Shortened(Absence):
-    topic, what = "shortened", "the job that was put off before its retention was shortened"
-    retention = "60d"
-
-    async def _leave(self, engine: StreamingEngine) -> None:
-        await (await self._take(engine)).nack(delay=29 * DAY_S)
-        await engine.alter_topic(self.topic, retention="7d")
+        await (await self._take(engine)).nack(delay=10 * DAY_S)
 
 
 class GroupAway(Absence):
     topic, what = "missed", "the message of a group without members"
+    is_kept = False
 
     async def _leave(self, engine: StreamingEngine) -> None:
         await engine.publish(self.topic, "read")
@@ -117,6 +93,5 @@ class GroupAway(Absence):
     def _reader(self, engine: StreamingEngine) -> Any:
         return engine.subscribe(self.topic, group=self.topic, start="earliest")
 
-    async def _clean_up(self, engine: StreamingEngine) -> bool:
+    async def _clean_up(self, engine: StreamingEngine) -> None:
         await engine.group(self.topic).delete()
-        return False

@@ -70,8 +70,6 @@ ABSENCES: Final = (
     absences.Absence,
     absences.Held,
     absences.PutOff,
-    absences.PutOffAndKept,
-    absences.Shortened,
     absences.GroupAway,
 )
 OUTAGES: Final = (

@@ -99,8 +99,8 @@ def retention(app: Application, rng: Random) -> None:
 
 
 def absence(app: Application, rng: Random) -> None:
-    """The readers are away for longer than the retention."""
-    with app.stopped(app.readers):
+    """The readers are away for longer than the retention. A queue would hold that back."""
+    with app.stopped(reader for reader in app.readers if not reader.holds_its_source):
         app.store_orders()
         app.judge()
         retention(app, rng)

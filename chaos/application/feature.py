@@ -34,6 +34,8 @@ class Feature:
     """The least that the manual names, as options of `aegis acl add`."""
     is_reader = True
     """False if it brings inputs into the cluster."""
+    holds_its_source = False
+    """Whether retention waits for it."""
     group = ""
     """Its consumer group, which `{group}` stands for in `topics` and `acls`."""
 

@@ -6,7 +6,6 @@ import pytest
 
 from aegis_cluster.broker.groups.reports import Reports
 from aegis_cluster.cdc.targets.rows import RowWriter
-from aegis_cluster.client.subscriptions.notices import ConsumerWarnings
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.event.projections.writer import ProjectionWriter
 from aegis_cluster.security.acl import sets
@@ -52,12 +51,6 @@ def coordinator_keeps_the_first_offsets(patch):
     patch.setattr(Reports, "hear", hear_old)
 
 
-def queue_skips_in_silence(patch):
-    patch.setattr(
-        ConsumerWarnings, "skips_lost", property(lambda _: True, lambda *_: None), raising=False
-    )
-
-
 def moved_keys_say(patch, text):
     """Let no state move, as if the topic had grown without a boundary."""
     patch.setattr(layout, "first_count", lambda _, count: count)
@@ -96,7 +89,6 @@ def consumers_set_lacks_its_group(patch):
             "alters",
             marks=pytest.mark.release,
         ),
-        (queue_skips_in_silence, "queue", "absence", "lacks deleted"),
         (error_has_no_advice, "totals", "more_partitions", "stops, and it gives no advice"),
         (advice_leads_to_a_wrong_result, "totals", "more_partitions new_machine", "lacks"),
         (

@@ -17,7 +17,7 @@ from tests.pages.blocks import ROOT
 
 QUESTIONS = {
     # Kafka
-    "Why does my consumer never get any data?": "start at the end of the topic",
+    "Why does my consumer never get any data?": "starts at the end of the topic",
     "Why some of the consumers in a consumer group never receive any message?": "more members than",
     "Why are there many rebalances in my consumer log?": "missing heartbeats",
     "My consumer seems to have stopped, why?": "aegis txn list --open",

@@ -64,6 +64,7 @@ class Queue(Feature):
     """A worker packs each order, at least once. Some fail at first, and some for good."""
 
     needs, source = ("producer",), "orders"
+    holds_its_source = True
     topics = ("parcels", "dead")
     acls = (
         "--consumer --topic orders --queue packers --dead-letter dead",

@@ -8,7 +8,14 @@ from functools import partial
 
 import pytest
 
-from aegis_cluster import Background, SignalTimeout, StreamingEngine, TaskFailed, TaskQueue
+from aegis_cluster import (
+    Background,
+    SignalTimeout,
+    StreamingEngine,
+    TaskFailed,
+    TaskQueue,
+    TopicExists,
+)
 from aegis_cluster.broker.api.table_sizes import table_sizes
 from aegis_cluster.broker.subscriptions.workflows import requests, suspending
 from aegis_cluster.client.connection.retries import retry_transient
@@ -32,7 +39,8 @@ class Site:
         return self.world.start(work(self.world, function, **options), "worker")
 
     async def enqueue(self, number=0, **options):
-        await self.engine.create_topic("runs", partitions=2, exist_ok=True)
+        with suppress(TopicExists):
+            await self.engine.create_topic("runs", partitions=2)
         call = {"number": number}
         return await self.engine.enqueue("runs", call, headers={"function": "run"}, **options)
 

@@ -1,14 +1,16 @@
 """What a waiting run costs, and how it ends if its message is removed."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
-from aegis_cluster import Background, Postpone, TaskExpired, TaskFailed, TaskQueue
+from aegis_cluster import Background, Postpone, TaskExpired, TaskFailed, TaskQueue, TopicFull
 from aegis_cluster.broker.subscriptions.workflows.keeper import WorkflowKeeper
 from aegis_cluster.monitoring.consumer_collector import collector_of
 from aegis_cluster.monitoring.states import summary_of
 from tests.background.workflows.test_incidents import play
+from tests.engine.test_lost_messages import delete_records
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet")]
 
@@ -68,9 +70,10 @@ def test_a_limit_of_size_spares_a_waiting_run_until_it_ends():
         worker = site.start(flow)
         task = await site.enqueue()
         await site.until("charge")
-        for _ in range(60):
-            call = {"headers": {"function": "run", "filler": "x" * 1_000}}
-            await (await engine.enqueue("runs", {"number": 1}, **call)).result()
+        call = {"headers": {"function": "run", "filler": "x" * 1_000}}
+        with suppress(TopicFull):
+            for _ in range(60):
+                await (await engine.enqueue("runs", {"number": 1}, **call)).result()
         assert await first_offset() == 0
         worker.kill()
         site.restart_nodes()
@@ -109,10 +112,6 @@ def test_a_run_whose_message_is_removed_expires_and_wakes_its_parent():
             await labels.current_job.step("print", site.note, "print")
             await labels.current_job.sleep("drying", 120)
 
-        @labels.task
-        async def other(filler: str) -> None:
-            pass
-
         async def flow(job, _):
             await job.join([await job.spawn("label", label.using(key="one"))])
 
@@ -120,9 +119,7 @@ def test_a_run_whose_message_is_removed_expires_and_wakes_its_parent():
         async with Background(engine, labels):
             parent = await site.enqueue()
             await site.until("print")
-            await engine.alter_topic("labels", cleanup="compact")
-            for _ in range(60):
-                await (await other.using(key="one").enqueue("x" * 1_000)).result()
+            await delete_records(engine, topic="labels")
         async with Background(engine, labels):  # which has no copy of the message
             with pytest.raises(TaskFailed, match="TaskExpired"):
                 await parent.result(150)

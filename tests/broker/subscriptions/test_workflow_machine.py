@@ -15,7 +15,7 @@ from aegis_cluster.broker.subscriptions.tasks.machine import TaskMachine, TaskSn
 from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
 from aegis_cluster.broker.subscriptions.workflows.agenda import TimerClock
 from aegis_cluster.broker.subscriptions.workflows.machine import WorkflowMachine
-from aegis_cluster.limits import TASK_FAILURE_KEPT_MS
+from aegis_cluster.limits import TASK_KEPT_MS_MAX
 from aegis_cluster.wire.messages.tasks import NamedTask, State, history_key, key_at
 from aegis_cluster.wire.messages.workflows import (
     ENTRY,
@@ -160,7 +160,7 @@ class Cluster:
         if task := self.any_task("running"):
             task.state = self.rng.choice(("succeeded", "failed", "waiting", "waiting"))
             if task.state != "waiting":
-                keep_ms = TASK_FAILURE_KEPT_MS if task.state == "failed" else self.result_ttl_ms
+                keep_ms = TASK_KEPT_MS_MAX if task.state == "failed" else self.result_ttl_ms
                 ended = (State(task.state), task.attempts)
                 outcome = Outcome(key_at(*task.position), self.now_ms, keep_ms, *ended)
                 self.decide(lambda tasks, _: tasks.conclude(task.position, outcome))

@@ -12,14 +12,11 @@ from aegis_cluster.broker.maintenance.retention import Retention
 from aegis_cluster.broker.replica.settled import CleanPoint
 from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
+from aegis_cluster.broker.subscriptions.subscription import Subscription
 from aegis_cluster.broker.transactions import coordinator
 from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.read.fetcher import Fetcher
-from aegis_cluster.client.subscriptions import persistent
-from aegis_cluster.client.subscriptions.notices import ConsumerWarnings
-from aegis_cluster.client.subscriptions.read_ahead import AheadReader
 from aegis_cluster.client.subscriptions.session import SubscriptionSession
-from aegis_cluster.client.subscriptions.settling import ACK
 from aegis_cluster.errors import Unavailable
 from aegis_cluster.kafka.leaders import LeaderCache
 from aegis_cluster.storage import store
@@ -59,31 +56,8 @@ def the_pause_of_a_reader_overflows(patch):
     patch.setattr(backoff, "_RAISES_MAX", 10**9)
 
 
-def a_queue_skips_lost_jobs_unasked(patch):
-    _after(
-        patch,
-        ConsumerWarnings,
-        "__init__",
-        lambda self, *_, **__: setattr(self, "skips_lost", True),
-    )
-
-
-async def _nothing(*_):
-    pass
-
-
-def a_queue_acknowledges_jobs_that_are_gone(patch):
-    patch.setattr(SubscriptionSession, "lose", lambda self, gone: self.settle_soon(ACK, gone))
-    patch.setattr(AheadReader, "_report_lost_messages", _nothing)
-
-
-def a_job_is_put_off_beyond_its_retention_and_forgotten(patch):
-    a_queue_acknowledges_jobs_that_are_gone(patch)
-    patch.setattr(persistent, "check_delay", _nothing)
-
-
-def nobody_looks_for_jobs_that_are_put_off_and_gone(patch):
-    patch.setattr(AheadReader, "_report_lost_messages", _nothing)
+def a_queue_holds_nothing(patch):
+    patch.setattr(Subscription, "keeps_unfinished", False)
 
 
 def a_worker_gives_up_in_an_outage(patch):

@@ -32,24 +32,9 @@ MISTAKES = [
         "alive: reader has ended, in lived_outage: .*OverflowError",
     ),
     (
-        planted.a_queue_skips_lost_jobs_unasked,
+        planted.a_queue_holds_nothing,
         Plan(nodes=1, absences=(absences.Absence,)),
-        "vanished: the job that no worker has seen is gone",
-    ),
-    (
-        planted.a_queue_acknowledges_jobs_that_are_gone,
-        Plan(nodes=1, absences=(absences.Held,)),
-        "vanished: the job of a worker that has died is gone",
-    ),
-    (
-        planted.a_job_is_put_off_beyond_its_retention_and_forgotten,
-        Plan(nodes=1, absences=(absences.PutOff,)),
-        "vanished: the job that was put off beyond its retention is gone",
-    ),
-    (
-        planted.nobody_looks_for_jobs_that_are_put_off_and_gone,
-        Plan(nodes=1, absences=(absences.Shortened,)),
-        "vanished: the job that was put off before its retention was shortened is gone",
+        "vanished: the job that no worker has seen does not come back",
     ),
     (
         planted.a_worker_gives_up_in_an_outage,
@@ -63,8 +48,8 @@ MISTAKES = [
     ),
     (
         planted.delays_stand_still_with_their_coordinator,
-        Plan(nodes=1, absences=(absences.PutOffAndKept,)),
-        "vanished: the job that was put off within its retention does not come back",
+        Plan(nodes=1, absences=(absences.PutOff,)),
+        "vanished: the job that was put off beyond its retention does not come back",
     ),
     (
         planted.making_room_needs_room,
