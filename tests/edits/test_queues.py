@@ -213,7 +213,7 @@ def test_a_restart_that_undoes_an_override_is_found(monkeypatch):
     monkeypatch.setattr(
         DeclaredQueue, "compare", lambda self, stored, _: compare(self, stored, QueueDefinition())
     )
-    with pytest.raises(AssertionError, match="PartPlan|QueueSetting"):
+    with pytest.raises(AssertionError, match=r"PartPlan|QueueSetting"):
         list(map(run, range(30)))
 
 
