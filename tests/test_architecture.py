@@ -71,7 +71,7 @@ CLIENTS = (
     "client.connection", "client.admin", "client.home_loop", "client.reporter",
     "client.session", "client.delivery", "client.running_code", "client.message",
     "client.fixed_messages",
-    "client.topics", "client.health", "client.read", "client.publish",
+    "client.declared_topics", "client.topics", "client.health", "client.read", "client.publish",
     "client.subscriptions.record_reader", "client.subscriptions.calls",
     "client.subscriptions.letter_headers", "client.subscriptions.settling_transaction",
     "client.tasks.batcher", "client.tasks.watcher", "client.tasks.calls",
