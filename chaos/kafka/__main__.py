@@ -52,7 +52,8 @@ def main() -> int:
     try:
         with contextlib.ExitStack() as brokers:
             kafka = options.kafka or brokers.enter_context(apache_kafka())
-            ours = options.ours or brokers.enter_context(kafka_broker()).bootstrap_servers
+            broker = kafka_broker(partitions=4)
+            ours = options.ours or brokers.enter_context(broker).bootstrap_servers
             return 1 if _play_all(options, ours, kafka) else 0
     except (AegisError, OSError) as error:
         print(f"A broker cannot be used: {error}", file=sys.stderr)

@@ -108,6 +108,7 @@ class AlteredWire(Wire):
 @pytest.mark.release
 @needs_kafka
 @pytest.mark.timeout(900)
+@pytest.mark.parametrize("kafka", [{"partitions": 4}], indirect=True)
 def test_sessions_get_the_answers_of_apache_kafka_and_mistakes_are_found(kafka, monkeypatch):
     """One test, because Kafka takes long to start."""
     ours = kafka.bootstrap_servers

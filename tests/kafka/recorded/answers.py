@@ -77,7 +77,11 @@ def _record_session(session, ours, theirs):
 def record():
     from chaos.kafka.apache import apache_kafka  # it imports confluent-kafka
 
-    with apache_kafka() as theirs, kafka_broker() as ours, closing(Broker(theirs)) as kafka:
+    with (
+        apache_kafka() as theirs,
+        kafka_broker(partitions=4) as ours,
+        closing(Broker(theirs)) as kafka,
+    ):
         offered = kafka.ask(ApiVersionsRequest(), 0).api_keys
         lines = {"versions": [(api.api_key, api.min_version, api.max_version) for api in offered]}
         lines |= {each: _record_session(each, ours.bootstrap_servers, theirs) for each in PLAYED}

@@ -10,6 +10,8 @@ import pytest
 
 from aegis_cluster.kafka.messages.cluster import ApiVersion, ApiVersionsResponse
 from aegis_cluster.kafka.records import offsets
+from aegis_cluster.network.gateway_arguments import GatewayArguments
+from aegis_cluster.testing.simulator import gateways
 from aegis_cluster.testing.simulator.scheduler import START_MS
 from chaos.kafka import pair
 from tests.kafka.recorded.answers import PLAYED, STALE, play, recorded
@@ -39,6 +41,11 @@ class Replay(pair.Pair):
         )
 
     change = read
+
+
+@pytest.fixture(autouse=True)
+def partitions_of_the_recorded_kafka(monkeypatch):
+    monkeypatch.setattr(gateways, "GatewayArguments", partial(GatewayArguments, partitions=4))
 
 
 @pytest.fixture
