@@ -183,7 +183,14 @@ WAYS = (
 )
 
 
-@pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
+IN_CI = (created_and_extended, founded_with_a_secret_and_joined, copied, restored)
+
+
+@pytest.mark.parametrize(
+    "way",
+    [pytest.param(way, marks=() if way in IN_CI else pytest.mark.release) for way in WAYS],
+    ids=lambda way: way.__name__,
+)
 def test_nobody_without_a_login_or_rights_reads_or_changes_anything(way, originals, tmp_path):
     with Site(tmp_path) as site:
         cluster = way(site, originals)
