@@ -135,6 +135,13 @@ SEALED_TASK_IDS: Final = FormatFeature(
 DECLARED_TOPICS: Final = FormatFeature(
     "the metadata", "the options that a program has declared for a topic", 8
 )
+COMMIT_NOTES: Final = FormatFeature("requests", "the note in a commit of a group's offsets", 8)
+OWN_MARKS: Final = FormatFeature(
+    "repartition topics of processors", "a record's own watermark", 8, is_passed_over=True
+)
+EXACT_ROWS: Final = FormatFeature(
+    "state and repartition topics of processors", "counters, default dicts and enumerations", 8
+)
 
 FORMAT_FEATURES: Final[tuple[FormatFeature, ...]] = tuple(
     value for value in list(globals().values()) if isinstance(value, FormatFeature)

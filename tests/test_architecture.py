@@ -66,7 +66,7 @@ STREAM = (
     "stream.deployments", "stream.freshness", "stream.views.verify", "stream.runtime", "stream",
 )  # fmt: skip
 CLIENTS = (
-    "client.plans",
+    "client.outdated", "client.plans",
     "client.tracing", "client.outputs", "client.user_functions", "client.fixed_arguments",
     "client.connection", "client.admin", "client.home_loop", "client.reporter",
     "client.session", "client.delivery", "client.running_code", "client.message",

@@ -147,6 +147,7 @@ class ChangeSubscription:
         async with with_acl_hint(engine.cluster, "consumer", topic=[self._feed], group=group):
             await self._planner.before_joining(engine)
         self._subscriber.consumer.member_prefix = self._planner.label.prefix
+        self._subscriber.consumer.commit_note = self._planner.note
         try:
             await self._subscriber.consumer.start()
             await self._planner.after_joining(engine)

@@ -48,15 +48,15 @@ def _load(
 @click.option(
     "--until-end",
     is_flag=True,
-    help="Process what the sources have now, close all open windows, and exit.",
+    help="Process what the sources have now, and exit. Open windows stay open.",
 )
 @click.option(
-    "--keep-windows-open",
+    "--close-windows",
     is_flag=True,
-    help="With --until-end: leave the last windows and timers to the next run.",
+    help="With --until-end: the input is complete, so close all windows and fire all timers.",
 )
 @long_running
-def run(*, target: str, workers: int, until_end: bool, keep_windows_open: bool) -> LaunchSpec:
+def run(*, target: str, workers: int, until_end: bool, close_windows: bool) -> LaunchSpec:
     """Run a processor until Ctrl-C or SIGTERM.
 
     PROCESSOR is a variable of MODULE: a StreamProcessor (created with None as its engine), or a
@@ -68,10 +68,10 @@ def run(*, target: str, workers: int, until_end: bool, keep_windows_open: bool) 
     """
     from aegis_cluster.cli.programs.processor import ProcessorProgram
 
-    if keep_windows_open and not until_end:
-        raise click.UsageError("--keep-windows-open needs --until-end.")
+    if close_windows and not until_end:
+        raise click.UsageError("--close-windows needs --until-end.")
     program = ProcessorProgram(
-        target, processor_maker, until_end=until_end, closes_windows=not keep_windows_open
+        target, processor_maker, until_end=until_end, closes_windows=close_windows
     )
     return LaunchSpec(program, workers)
 
@@ -141,7 +141,7 @@ async def replay(engine: StreamingEngine, make: Any, force: bool) -> Output:
         processor.settings = await keeping_corrected(engine, processor.topology, processor.settings)
     async with await StreamProcessor.start(processor, engine) as running:
         done = await running.replay(force=force)
-        totals = await running.finish(close_windows=False)
+        totals = await running.finish()
     lines = [
         f"{app} has replayed {pluralize(done.replayed, 'message')}. Failed in this run:"
         f" {totals.skipped:,}. Late: {totals.late:,}."

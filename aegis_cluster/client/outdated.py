@@ -6,13 +6,13 @@ A program stops at the first one. Under `aegis plan` it goes on, so that the pla
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
 from typing import Final, ParamSpec, TypeVar
 
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.host.python_internals import calling_frame
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -22,7 +22,8 @@ _COLLECTING: Final[list[list[str]]] = []
 
 def calling_line() -> str:
     """Return the line of the application that is calling this package: `shop.py, line 7`."""
-    frame = sys._getframe()  # noqa: SLF001
+    frame = calling_frame()
+    assert frame is not None
     while frame.f_back and (
         str(frame.f_globals.get("__name__")).startswith("aegis_cluster.")
         or frame.f_code.co_qualname.startswith("__create_fn__")  # of a dataclass

@@ -66,8 +66,8 @@ from aegis_cluster.event.projections.base import (
     Projection,
     StateProjection,
 )
-from aegis_cluster.event.projections.continuity import ProjectionContinuity
-from aegis_cluster.event.projections.edits import EditRules, obstacle_to_rebuild, renaming_refusal
+from aegis_cluster.event.projections.continuity import ProjectionContinuity, obstacle_to_rebuild
+from aegis_cluster.event.projections.edits import EditRules
 from aegis_cluster.event.projections.planner import ProjectionPlanner
 from aegis_cluster.event.projections.staged_rebuild import StagedRebuild
 from aegis_cluster.event.projections.target_calls import TargetCalls
@@ -75,6 +75,7 @@ from aegis_cluster.event.projections.writer import (
     ProjectionWriter,
     RepeatTransaction,
     TargetWentBack,
+    renaming_refusal,
 )
 from aegis_cluster.event.state import unpacked
 from aegis_cluster.event.store import EventStore

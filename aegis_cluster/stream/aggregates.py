@@ -7,15 +7,12 @@ they are read (Shewchuk 1997, as in `math.fsum`). As in SQL, the built-in aggreg
 
 from __future__ import annotations
 
-import logging
 import math
-import re
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Context, Decimal, Inexact
-from functools import cache
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
@@ -40,9 +37,6 @@ _DECIMALS: Final = Context(prec=150_000, traps=[Inexact])
 _MEAN_DIGITS: Final = 28
 EXACT_MAX: Final = 2**53
 """The limit up to which a float can represent every integer."""
-_NUMBER_TEXT: Final = re.compile(r"-?[0-9]+(\.[0-9]+)?")
-
-LOG = logging.getLogger(__name__)
 
 
 class Aggregator:
@@ -179,9 +173,6 @@ class Max(_By):
 def _is_below(first: Any, other: Any) -> bool:
     """Compare in SQL's order, and the application's own classes by their operator."""
     if type(first) is type(other) is str:
-        is_numeric = _NUMBER_TEXT.fullmatch(first) and _NUMBER_TEXT.fullmatch(other)
-        if is_numeric and (first < other) != (float(first) < float(other)):
-            _warn_of_numeric_texts()
         return first < other
     is_plain = {type(first), type(other)}.isdisjoint((TypedText, list, tuple))
     if is_plain and first == first and other == other:
@@ -191,14 +182,6 @@ def _is_below(first: Any, other: Any) -> bool:
         return ascending(first) < ascending(other)
     except TypeError:
         return bool(first < other)
-
-
-@cache
-def _warn_of_numeric_texts() -> None:
-    LOG.warning(
-        'Min or Max has compared numbers that are texts, so "100" comes before "9". Convert them'
-        " first, or read the source with type=, since a model's decimals are stored as texts."
-    )
 
 
 def _kept(value: Any) -> Any:

@@ -62,11 +62,17 @@ class TopologyBuilder:
             source = replace(node.spec, model=node.spec.model.or_none())
             self.nodes[port.node] = replace(node, spec=source)
 
-    def check_one_time(self, topics: tuple[str, ...], timestamp: object) -> None:
+    def check_one_time(
+        self, topics: tuple[str, ...], timestamp: object, unit: str | None, zone: str | None
+    ) -> None:
         """Raise `ConfigError` for two event times of one topic. A task has one watermark, so all
         records of the slower source would be late."""
         for node in self.nodes:
-            if isinstance(node.spec, spec.Source) and node.spec.timestamp != timestamp:
+            if isinstance(node.spec, spec.Source) and (
+                node.spec.timestamp,
+                node.spec.unit,
+                node.spec.zone,
+            ) != (timestamp, unit, zone):
                 if node.spec.reader is not None and node.spec.reader.is_table:
                     continue
                 if shared := {*topics} & {*node.spec.topics}:

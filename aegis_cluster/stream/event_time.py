@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
-from datetime import datetime, timedelta
-from math import floor
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from math import floor, inf
 from typing import Any, Final
+from zoneinfo import ZoneInfo
 
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.message import EPOCH, from_ms, to_ms
@@ -35,37 +38,126 @@ _HALF_MICROSECOND_MS: Final = 0.0005
 _NUMBERS: Final = (float, int)
 
 
-def time_reader(timestamp: object) -> Callable[[Any], int] | None:
+_MS_PER_UNIT: Final = {
+    "s": Decimal(1000),
+    "ms": Decimal(1),
+    "us": Decimal("1e-3"),
+    "ns": Decimal("1e-6"),
+}
+_NUMBER: Final = re.compile(r"-?[0-9]{1,20}(\.[0-9]{1,20})?")
+_LIKE_DATES: Final = range(19000101, 22000101)
+_LIKE_MILLISECONDS: Final = 10**11
+"""As seconds, these are in 1970, and after the year 5000."""
+_SURE_SECONDS: Final = {
+    "s": [(TIME_MS_MIN, TIME_MS_MAX)],
+    None: [
+        (1000 * _LIKE_DATES.stop, 1000 * _LIKE_MILLISECONDS - 1),
+        (TIME_MS_MIN, 1000 * _LIKE_DATES.start - 1),
+    ],
+}
+"""By unit, the ranges of times in milliseconds that numbers mean without a doubt."""
+
+
+def time_reader(
+    timestamp: object, unit: str | None = None, zone: str | None = None
+) -> Callable[[Any], int] | None:
     """Return a function that reads milliseconds since 1970 from a value. None: use the message's
     own timestamp, or the clock.
 
     Raises `ConfigError`. The returned function raises `Misuse`.
     """
     if timestamp is None or timestamp is PROCESSING_TIME:
+        for name, given in ("unit", unit), ("zone", zone):
+            if given is not None:
+                raise invalid_option(name, given, "None, unless timestamp= reads the time")
         return None
+    if unit not in (None, *_MS_PER_UNIT):
+        raise invalid_option("unit", unit, '"s", "ms", "us" or "ns"')
+    try:
+        rules = None if zone is None else ZoneInfo(zone)
+    except (LookupError, OSError, TypeError, ValueError):
+        raise invalid_option("zone", zone, 'a name such as "Europe/Berlin", or "UTC"') from None
     if isinstance(timestamp, str):
-        return _field_reader(timestamp)
+        what = f"field {timestamp!r}"
+        return lambda value: _event_time(_field(value, timestamp), what, unit, rules)
     if callable(timestamp) and not is_async(timestamp):
         function: Callable[[Any], Any] = timestamp
-        return lambda value: milliseconds(
-            call_sync(keep_result, function, value), "what timestamp() returned"
-        )
+        what = "what timestamp() returned"
+        return lambda value: _event_time(call_sync(keep_result, function, value), what, unit, rules)
     raise invalid_option(
         "timestamp", timestamp, "the name of a field, or a function of the value that is not async"
     )
 
 
-def _field_reader(name: str) -> Callable[[Any], int]:
-    what = f"field {name!r}"
+def _field(value: Any, name: str) -> Any:
+    if (isinstance(value, dict) and name in value) or isinstance(value, Fields):
+        return value[name]
+    if is_model(type(value)) and hasattr(value, name):
+        return getattr(value, name)
+    raise Misuse(f"The record has no time field {name!r}: {value!r:.200}.")
 
-    def read(value: Any) -> int:
-        if (isinstance(value, dict) and name in value) or isinstance(value, Fields):
-            return milliseconds(value[name], what)
-        if is_model(type(value)) and hasattr(value, name):
-            return milliseconds(getattr(value, name), what)
-        raise Misuse(f"The record has no time field {name!r}: {value!r:.200}.")
 
-    return read
+def _event_time(moment: Any, what: str, unit: str | None, zone: ZoneInfo | None) -> int:
+    if isinstance(moment, str):
+        is_day = zone is not None and unit is None and len(moment) == len("20260101")
+        if _NUMBER.fullmatch(moment) and not (is_day and moment.isdigit()):
+            moment = Decimal(moment)
+        else:
+            moment = _parsed(moment, what)
+    if isinstance(moment, int | float | Decimal) and type(moment) is not bool:
+        return _of_number(moment, what, unit)
+    if type(moment) is date:
+        moment = datetime.fromordinal(moment.toordinal())
+    if isinstance(moment, datetime) and moment.tzinfo is None:
+        moment = _in_zone(moment, what, zone)
+    return milliseconds(moment, what)
+
+
+def _of_number(number: float | Decimal, what: str, unit: str | None) -> int:
+    if number != number or number in (inf, -inf):
+        raise Misuse(f"{what} is {number}, which is no time.")
+    if unit is None and not -_LIKE_MILLISECONDS < number < _LIKE_MILLISECONDS:
+        raise Misuse(
+            f'{what} is {number}, which is too large for seconds. Give the source unit="ms", "us",'
+            ' "ns" or "s".'
+        )
+    if unit is None and number == int(number) and _is_like_date(int(number)):
+        raise Misuse(
+            f"{what} is {number}, which may be a date or seconds since 1970. Give the source"
+            ' unit="s", or a function as timestamp= that reads the date.'
+        )
+    if unit in (None, "s") and not isinstance(number, Decimal):
+        return milliseconds(number, what)
+    time_ms = floor(Decimal(str(number)) * _MS_PER_UNIT[unit or "s"])
+    if not TIME_MS_MIN <= time_ms <= TIME_MS_MAX:
+        raise Misuse(f"{what} is {number} {unit or 's'}, which is not in the years 1 to 9999.")
+    return time_ms
+
+
+def _is_like_date(number: int) -> bool:
+    return number in _LIKE_DATES and 1 <= number // 100 % 100 <= 12 and 1 <= number % 100 <= 31
+
+
+def _in_zone(moment: datetime, what: str, zone: ZoneInfo | None) -> datetime:
+    if zone is None:
+        raise Misuse(
+            f"{what} is {moment.isoformat()}, which has no time zone. Give the source one, such as"
+            ' zone="UTC".'
+        )
+    first, second = (moment.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
+    if first.utcoffset() != second.utcoffset():
+        raise Misuse(
+            f"{what} is {moment.isoformat()}, which the clocks of {zone.key} skip or show twice."
+            " Give the source a function as timestamp= that chooses the offset."
+        )
+    return first
+
+
+def _parsed(text: str, what: str) -> datetime:
+    try:
+        return datetime.fromisoformat(text)
+    except ValueError:
+        raise Misuse(f"{what} is {text!r:.80}, which is not an ISO 8601 time.") from None
 
 
 def moment_of(time_ms: int) -> datetime:
@@ -82,11 +174,18 @@ def message_time(time_ms: int) -> int:
     raise Misuse(f"The message's timestamp, {time_ms} ms, is not in the years 1 to 9999.")
 
 
-def all_milliseconds(moments: list[Any]) -> list[int] | None:
+def all_milliseconds(moments: list[Any], unit: str | None = None) -> list[int] | None:
     """Return the `milliseconds` of valid times; None if each one has to be looked at."""
-    if times := codec.seconds_to_ms(moments, TIME_MS_MIN, TIME_MS_MAX):
-        return times
+    for first, last in _SURE_SECONDS.get(unit, ()):
+        if times := codec.seconds_to_ms(moments, first, last):
+            return times
     kinds = set(map(type, moments))
+    if (
+        unit == "ms"
+        and kinds == {int}
+        and TIME_MS_MIN <= min(moments) <= max(moments) <= TIME_MS_MAX
+    ):
+        return moments
     if kinds not in ({str}, {datetime}):
         return None
     try:
@@ -123,10 +222,7 @@ def milliseconds(moment: Any, what: str) -> int:
             )
         return floor(time_ms + _HALF_MICROSECOND_MS)
     if isinstance(moment, str):
-        try:
-            moment = datetime.fromisoformat(moment)
-        except ValueError:
-            raise Misuse(f"{what} is {moment!r:.80}, which is not an ISO 8601 time.") from None
+        moment = _parsed(moment, what)
     if isinstance(moment, datetime):
         if moment.tzinfo is None:
             raise Misuse(f"{what} is {moment.isoformat()}, which has no time zone.")

@@ -50,12 +50,15 @@ class Source:
     timestamp: the source of event time: a field, a function, or None for the message's timestamp.
     reader: converts the topics' batches if they are not plain messages.
     model: the type of its values.
+    unit, zone: of the event times that are numbers, and of those without an offset.
     """
 
     topics: tuple[str, ...]
     timestamp: Any = None
     reader: SpecialTopic | None = None
     model: Model | None = None
+    unit: str | None = None
+    zone: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,9 +162,11 @@ class Repartition:
     Each input has its own output with its records.
 
     is_single: the topic has one partition, since a view needs all records in one task.
+    as_text: one input has the keys of messages, so the other's 7 has to meet its "7".
     """
 
     is_single: bool = False
+    as_text: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,10 +27,11 @@ from aegis_cluster.stream.admin.planner import ProcessorPlanner
 from aegis_cluster.stream.aggregates import Aggregator, Reduce, aggregator_of, needs_time
 from aegis_cluster.stream.builder import TopologyBuilder, check_name, escaped
 from aegis_cluster.stream.common.columns import Columns, check_form
+from aegis_cluster.stream.common.message_keys import as_message_key
 from aegis_cluster.stream.common.ordering import canonical_key
 from aegis_cluster.stream.common.pool import check_pooled
 from aegis_cluster.stream.database import DatabaseSink
-from aegis_cluster.stream.deployments.deployment import has_message_keys
+from aegis_cluster.stream.deployments.deployment import has_message_keys, writer_of
 from aegis_cluster.stream.event_time import time_reader
 from aegis_cluster.stream.node_specs import SpecialTopic
 from aegis_cluster.stream.other_sources import changes, feed_source, messages
@@ -39,7 +40,7 @@ from aegis_cluster.stream.settings import ProcessorOptions, ProcessorSettings
 from aegis_cluster.stream.sinks.table_sink import TableSink, step_name, with_windows
 from aegis_cluster.stream.tables import keys, specs
 from aegis_cluster.stream.tables.planner import topics_before, with_repartitions
-from aegis_cluster.stream.topology import Node, NodeOutput, Topology, changes_keys
+from aegis_cluster.stream.topology import Node, NodeOutput, Topology, changes_keys, has_text_keys
 from aegis_cluster.stream.windows import Session, span_ms, window_kind
 from aegis_cluster.wire.models.kinds import field_getter
 from aegis_cluster.wire.models.reading import model_of
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.windows import WindowKind
 
     Timestamp = str | Callable[[Any], Any] | ProcessingTime | None
+    TimeUnit = Literal["s", "ms", "us", "ns"]
     Convert = Callable[..., Any] | Mapping[int, Callable[..., Any]] | None
 
 
@@ -106,16 +108,21 @@ class StreamProcessor(BackgroundPart):
         topics: str | Sequence[str] | SpecialTopic,
         timestamp: Timestamp = None,
         *,
+        unit: TimeUnit | None = None,
+        zone: str | None = None,
         type: Any = None,
         name: str | None = None,
     ) -> Stream:
         """Read the records of one or several topics, the changes of a database (`changes("shop",
         "users")`) or the events of an event store (`events("account-*")`).
 
-        timestamp: the event time: the name of a field, or a function of the value, that gives
-            seconds since 1970, an aware `datetime` or its ISO 8601 text; None: the message's
+        timestamp: the event time: the name of a field, or a function of the value, that gives a
+            number since 1970, a `datetime`, or the text of either; None: the message's
             timestamp; `PROCESSING_TIME`: the clock. All sources of a topic in one processor use the
             same event time.
+        unit: of such numbers. By default seconds, and a number that looks like a date or like
+            milliseconds is refused.
+        zone: of times without an offset, such as `"Europe/Berlin"`. By default they are refused.
         type: as in `engine.subscribe`; a record that does not fit is a failure of this step, for
             `on_error`.
 
@@ -133,9 +140,11 @@ class StreamProcessor(BackgroundPart):
                 key="type",
             )
         model = None if type is None else model_of(type)
-        time_reader(timestamp)
-        self.builder.check_one_time(listed, timestamp)
-        port = self.builder.add("source", spec.Source(listed, timestamp, special, model), (), name)
+        time_reader(timestamp, unit, zone)
+        self.builder.check_one_time(listed, timestamp, unit, zone)
+        port = self.builder.add(
+            "source", spec.Source(listed, timestamp, special, model, unit, zone), (), name
+        )
         return Stream(self, port, frozenset(listed), is_rekeyed=False)
 
     def table(
@@ -143,6 +152,8 @@ class StreamProcessor(BackgroundPart):
         topic: str | SpecialTopic,
         timestamp: Timestamp = None,
         *,
+        unit: TimeUnit | None = None,
+        zone: str | None = None,
         type: Any = None,
         ttl: Seconds | None = None,
         name: str | None = None,
@@ -151,7 +162,7 @@ class StreamProcessor(BackgroundPart):
     ) -> Table:
         """Read a topic as a table, with the latest value of each key; None deletes a key.
 
-        type: see `source`.
+        unit, zone, type: see `source`.
         ttl, convert: see `to_table`.
 
         `table(changes("shop", "orders"))` has the rows of a captured table, as dicts. The key is
@@ -165,9 +176,16 @@ class StreamProcessor(BackgroundPart):
                 raise invalid_option(
                     "missing_ok", missing_ok, "False, except for changes(feed, table)"
                 )
-            source = self.source(topic, timestamp, type=type)
+            source = self.source(topic, timestamp, unit=unit, zone=zone, type=type)
             return source.to_table(ttl=ttl, name=name, convert=convert)
-        options = {"timestamp": timestamp, "type": type, "ttl": ttl, "convert": convert}
+        options = {
+            "timestamp": timestamp,
+            "unit": unit,
+            "zone": zone,
+            "type": type,
+            "ttl": ttl,
+            "convert": convert,
+        }
         for option, value in options.items():
             if value is not None:
                 raise invalid_option(
@@ -561,6 +579,8 @@ class Stream:
         of this stream that has found no partner is joined with None once it can find none; with
         `"outer"`, a record of either stream. With a table: each record of this stream with the row
         that its key had when the record was stored; with `how="left"` also if there was none.
+        A record that was stored before the table's rows of the first start gets its key's first
+        row.
 
         grace: for a stream, as in `window`.
         load_first: for a table: at each start, read it to its end before any record is joined.
@@ -909,7 +929,7 @@ class _LiveTable(Table):
         if other.processor is not self.processor:
             raise Misuse("These tables belong to different processors; use one processor.table.")
         is_text = other.has_message_keys or (on is None and self.has_message_keys)
-        match = keys.as_message_key if is_text else canonical_key
+        match = as_message_key if is_text else canonical_key
         left = self.input._replace(match=match)
         detail = how
         fields: tuple[keys.By, ...] = ()
@@ -1000,7 +1020,7 @@ def _live(table: Table) -> _LiveTable:
     if isinstance(table, _LiveTable):
         return table
     stream = table.changes
-    is_text = has_message_keys(stream.processor.topology, stream.port)
+    is_text = _are_texts(stream.processor.topology, stream.port)
     return _LiveTable(stream.processor, stream.port, has_message_keys=is_text)
 
 
@@ -1011,12 +1031,23 @@ def _repartitioned(*streams: Stream) -> list[Stream]:
     # The number counts repartitions only, so other steps do not change the topic's name. A
     # deployment may choose another one: see `stored_names`.
     number = 1 + sum(isinstance(node.spec, spec.Repartition) for node in processor.builder.nodes)
-    port = processor.builder.add("keys", spec.Repartition(), ports, f"keys-{number}")
+    as_text = len({_are_texts(processor.topology, port) for port in ports}) > 1
+    port = processor.builder.add("keys", spec.Repartition(as_text=as_text), ports, f"keys-{number}")
     topic = processor.topology.repartition_topic(processor.builder.nodes[port.node])
     return [
         Stream(processor, NodeOutput(port.node, output), frozenset({topic}), is_rekeyed=False)
         for output in range(len(streams))
     ]
+
+
+def _are_texts(topology: Topology, port: NodeOutput) -> bool:
+    """Whether the keys at a port are those of messages, or a join has made them such."""
+    node = writer_of(topology, port)
+    while node.inputs and not changes_keys(node):
+        if has_text_keys(topology, node) and not isinstance(node.spec, spec.TableLookup):
+            return True
+        node = writer_of(topology, node.inputs[0])
+    return has_message_keys(topology, port)
 
 
 def _joined(

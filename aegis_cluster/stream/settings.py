@@ -63,7 +63,7 @@ class ProcessorOptions(TypedDict, total=False):
     on_error: Literal["stop", "skip", "dead_letter"]
     dead_letter: str | None
     commit_interval: Seconds
-    idle_timeout: Seconds
+    idle_timeout: Seconds | None
     close_after_idle: Seconds | None
     stall_timeout: Seconds | None
     standby_replicas: int
@@ -90,7 +90,8 @@ class ProcessorSettings(Options):
     commit_interval: the time between commits of results, state and positions; under load commits
         are larger and up to ten times as rare.
     idle_timeout: a partition that was read to its end and got no record for this time no longer
-        holds event time back.
+        holds event time back. None: after 5 s it follows the other partitions of its topic, and
+        never another topic.
     close_after_idle: once the sources have got no record for this time, close the windows and fire
         the timers that are due by the clock minus this time. None: they wait for later records.
     stall_timeout: a worker that takes longer than this for one batch and its commit gives up its
@@ -123,7 +124,7 @@ class ProcessorSettings(Options):
     on_error: str = option(one_of("stop", "skip", "dead_letter"), "stop")
     dead_letter: str | None = option(ANY)
     commit_interval: Seconds = option(span(1), timedelta(milliseconds=100))
-    idle_timeout: Seconds = option(span(1), timedelta(seconds=5))
+    idle_timeout: Seconds | None = option(span(1))
     standby_replicas: int = option(integer(0, INTEGER_MAX), 0)
     state_dir: str | Path | None = option(ANY)
     max_ahead: Seconds | None = option(span(0), timedelta(hours=1))
@@ -141,7 +142,7 @@ class ProcessorSettings(Options):
     def __post_init__(self) -> None:
         Options.__post_init__(self)
         object.__setattr__(self, "on_edit", checked_on_edit(self.on_edit))
-        required = "on_error", "commit_interval", "idle_timeout", "standby_replicas"
+        required = "on_error", "commit_interval", "standby_replicas"
         for name in (*required, "revision", "drop", "partial", "keep", "replace_rows"):
             if getattr(self, name) is None:
                 raise invalid_option(name, None, "a value, or leave it out")

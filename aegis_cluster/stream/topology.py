@@ -163,6 +163,13 @@ def follows_key_by(topology: Topology, node: Node) -> bool:
     return False
 
 
+def has_text_keys(topology: Topology, join: Node) -> bool:
+    """Whether a join compares its keys as messages have them; see `Repartition.as_text`."""
+    return len(join.inputs) == 2 and getattr(
+        topology.nodes[join.inputs[0].node].spec, "as_text", False
+    )
+
+
 def _until(ttl_ms: int | None) -> str:
     return "" if ttl_ms is None else f", kept {ttl_ms} ms"
 
@@ -319,6 +326,19 @@ class Topology:
     def progress_topic(self) -> str:
         """The name of the topic in which processes share their event time."""
         return self._own("", ".progress")
+
+    @property
+    def late_topic(self) -> str:
+        """The name of the topic for records that came later than their grace allows."""
+        return self._own("", ".late")
+
+    @property
+    def has_late_topic(self) -> bool:
+        return any(
+            isinstance(node.spec, WindowAggregate | StreamJoin)
+            and not self.fed_by(NodeOutput(node.number, 1))
+            for node in self.nodes
+        )
 
     @property
     def questions_topic(self) -> str:

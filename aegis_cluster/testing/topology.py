@@ -34,6 +34,7 @@ from aegis_cluster.host import python_internals
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
 from aegis_cluster.stream.common.pool import check_program
 from aegis_cluster.stream.deployments.layout import TopicLayout
+from aegis_cluster.stream.deployments.topology_checks import topology_refusals
 from aegis_cluster.stream.event_time import milliseconds
 from aegis_cluster.stream.node_specs import PooledMap, WriteRows
 from aegis_cluster.stream.runtime.commit_cycle import CommitCycle
@@ -102,6 +103,8 @@ class TopologyTestDriver:
                 "A view takes its types from a connector, which the test driver lacks. Test it with"
                 " a CDCEngine on a SQLite file."
             )
+        for refusal in topology_refusals(processor.topology, ()):
+            raise refusal
         counts = dict.fromkeys(processor.topology.source_topics, partitions)
         # Adds repartition topics where keys must meet. The steps that handle the snapshots of CDC
         # topics are left out.
@@ -130,7 +133,7 @@ class TopologyTestDriver:
         self._databases = Databases(owner, histories, self._skip)
         topics = self._topology.task_topics
         dead = processor.dead_letter_topic
-        written = [*topics, *self._topology.sink_topics, dead]
+        written = [*topics, *self._topology.sink_topics, dead, self._topology.late_topic]
         self._layout = TopicLayout(
             self._topology,
             dict.fromkeys(topics, partitions),
@@ -156,6 +159,7 @@ class TopologyTestDriver:
             max_ahead_ms=self._settings.max_ahead_ms,
             ordered=self._layout.ordered,
             key_checks=self._key_checks,
+            is_serial=self._layout.is_serial(topic),
         )
 
     # ---- records
@@ -287,7 +291,8 @@ class TopologyTestDriver:
         return has_moved
 
     def finish(self) -> None:
-        """Close all open windows and fire all pending timers, as `Running.finish` does."""
+        """Close all open windows and fire all pending timers, as `finish(close_windows=True)` of a
+        running processor does."""
         for task in self._tasks.values():
             self._drive(task.close())
             self._collect(task)
@@ -295,8 +300,9 @@ class TopologyTestDriver:
 
     def crash(self) -> None:
         """Lose everything except the stored state, as a crash does, and create all tasks again."""
-        for partition in self._tasks:
-            self._tasks[partition] = self._task(*partition)
+        for partition, old in self._tasks.items():
+            task = self._tasks[partition] = self._task(*partition)
+            task.time.watermark = old.time.watermark  # a worker commits it with its offsets
 
     # ---- output
 

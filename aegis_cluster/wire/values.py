@@ -2,13 +2,14 @@
 
 More types are possible than in a message (tuples, sets, keys of any type), because the functions of
 a processor may return them, and models (dataclasses, msgspec structs, Pydantic models) keep their
-class. A value that would not come back equal and with the same type is refused, never changed. Only
-in records and keys, a value of a subclass of JSON's types comes back with the base type, as it does
-from a topic.
+class. A value that would not come back equal and with the same type is refused, never changed.
+Records also keep counters, default dicts, ordered dicts and enumerations. In records and keys, a
+value of another subclass of JSON's types comes back with the base type, as it does from a topic.
 """
 
 from __future__ import annotations
 
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from datetime import date, datetime, timedelta
 from decimal import Decimal
@@ -22,7 +23,13 @@ import msgpack
 
 from aegis_cluster.errors import CorruptRecord, UnsupportedPayload
 from aegis_cluster.wire.models.kinds import is_model
-from aegis_cluster.wire.models.named import completed, decode_named, encode_named
+from aegis_cluster.wire.models.named import (
+    class_named,
+    completed,
+    decode_named,
+    encode_named,
+    name_of_class,
+)
 from aegis_cluster.wire.payload import base_value
 from aegis_cluster.wire.types import TYPES, TypedText, type_of
 
@@ -40,6 +47,13 @@ _BY_NAME: Final = 11
 """Any other type in `TYPES`, as its name and its text."""
 _MODEL_WITH_REST: Final = 12  # a model with attributes that its JSON lacks
 _TYPED_TEXT: Final = 13  # a column's text that sorts by its SQL type, such as an enum's member
+_MAPPING: Final = 14  # a counter, an ordered dict or a default dict
+_MEMBER: Final = 15  # of an enumeration
+
+_FACTORIES: Final[dict[str, Any]] = {
+    kind.__name__: kind for kind in (bool, dict, float, int, list, set, str, Counter, Decimal)
+}
+"""What a stored default dict may make."""
 _LIST: Final = b"\xdd"
 """Begins a list in MessagePack, before its length."""
 _MILLION: Final = 1_000_000
@@ -73,6 +87,11 @@ def pack_record(value: Any) -> bytes:
     return _packed(value, _in_record)
 
 
+def pack_exactly(value: Any) -> bytes:
+    """Encode a value as `pack_record` does, with `versions.EXACT_ROWS`."""
+    return _packed(value, _in_exact_record)
+
+
 def pack_rows(rows: Iterable[Any]) -> list[bytes | None]:
     """As `pack_record` for each of many decoded values, which have no buffers. None stays None."""
     extension = partial(_extension, _in_record, 1)
@@ -103,8 +122,28 @@ def _in_record(value: Any) -> Any:
     return _time(value) if type(value) is datetime else base_value(value)
 
 
+def _in_exact_record(value: Any) -> Any:
+    kind = type(value)
+    if isinstance(value, Enum):
+        member = name_of_class(kind), value.value
+        return msgpack.ExtType(_MEMBER, pack_exactly(member))
+    if kind not in (Counter, OrderedDict, defaultdict):
+        return _in_record(value)
+    factory = getattr(value, "default_factory", None)
+    name = getattr(factory, "__name__", None)
+    if factory is not None and _FACTORIES.get(name or "") is not factory:
+        raise TypeError(
+            f"a defaultdict of {factory!r:.80} would come back without it; make it a dict, or a"
+            f" defaultdict of {', '.join(_FACTORIES)}"
+        )
+    return msgpack.ExtType(_MAPPING, pack_exactly([kind.__name__, name, {**value}]))
+
+
 def _in_key(value: Any) -> Any:
     return _time_of_key(value) if type(value) is datetime else base_value(value)
+
+
+_KEEPING_MODELS: Final = (_in_state, _in_record, _in_exact_record)
 
 
 def plain_key(key: Any, depth: int = 0) -> Any:
@@ -201,12 +240,12 @@ def _extension(convert: Callable[[Any], Any], depth: int, value: Any) -> Any:
     if kind is tuple:
         return msgpack.ExtType(_TUPLE, _packed(list(value), convert, depth))
     if kind is TypedText:
-        if convert not in (_in_state, _in_record):
+        if convert not in _KEEPING_MODELS:
             return str(value)
         return msgpack.ExtType(_TYPED_TEXT, pack([str(value), value.type, value.place]))
     if (converted := convert(value)) is not value:
         return converted
-    if convert in (_in_state, _in_record) and is_model(kind):
+    if convert in _KEEPING_MODELS and is_model(kind):
         return _model(value, convert, depth)
     if kind is date:
         return msgpack.ExtType(_DATE, value.isoformat().encode())
@@ -268,6 +307,16 @@ def _value(code: int, data: bytes) -> Any:
         return TYPES[name].from_text(text)
     if code == _TYPED_TEXT:
         return TypedText(*unpack(data))
+    if code == _MEMBER:
+        name, member = unpack(data)
+        return class_named(name, lambda kind: isinstance(kind, type) and issubclass(kind, Enum))(
+            member
+        )
+    if code == _MAPPING:
+        kind, factory, items = unpack(data)
+        if kind == "defaultdict":
+            return defaultdict(factory and _FACTORIES[factory], items)
+        return Counter(items) if kind == "Counter" else OrderedDict(items)
     if code == _DATE:
         return date.fromisoformat(data.decode())
     if code == _DURATION:

@@ -248,6 +248,24 @@ def test_programs_that_take_turns_under_one_name_each_get_all_their_changes_once
     assert len(got) == 2 * count
 
 
+def test_a_reader_without_the_control_topic_keeps_its_selection_with_the_group(shop, monkeypatch):
+    async def hidden(engine, *_, **__):
+        engine.cluster.metadata.has_acls = True
+
+    monkeypatch.setattr("aegis_cluster.cdc.edits.subscriptions.load", hidden)
+    monkeypatch.setattr("aegis_cluster.cdc.edits.subscriptions.store", hidden)
+    connector = started(shop.connector())
+    shop.write(random.Random(0))
+    shop.settle(connector)
+    got = []
+    for tables in ("users", "*", "*"):
+        drain(shop, subscription(shop, tables, got))
+    assert sorted(offset for _, offset in got) == [
+        r.offset for r in shop.records("shop") if r.payload
+    ]
+    assert "keep=" in str(subscription(shop, "*", [], operations=["delete"]).start())
+
+
 # ---- publishers
 
 

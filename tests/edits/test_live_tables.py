@@ -85,6 +85,10 @@ def test_every_option_is_drawn_or_has_no_effect_on_state():
         "Table.sink.name": structure,
         "Table.join.other": structure,
         "StreamProcessor.table.topic": structure,
+        **{
+            f"StreamProcessor.table.{name}": "It belongs to the timestamp."
+            for name in ("unit", "zone")
+        },
         "StreamProcessor.table.missing_ok": "It only permits a start.",
     }
     drawn = CHOICES.keys() - {"kind", "Stream.map.function"}

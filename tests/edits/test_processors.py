@@ -231,6 +231,10 @@ WITHOUT_EFFECT = {
         "Stream.map.processes",
     ),
     **reason(
+        "It is part of the source's fingerprint, as StreamProcessor.source.timestamp is.",
+        "StreamProcessor.source.unit", "StreamProcessor.source.zone",
+    ),
+    **reason(
         "The name of a step without state only appears in messages.",
         "StreamProcessor.source.name", *(f"Stream.{method}.name" for method in STATELESS),
     ),

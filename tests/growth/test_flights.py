@@ -79,7 +79,7 @@ async def results(nodes: RunningCluster, rows: list[dict[str, Any]]) -> list[Any
             if GROWTHS.get(part) == 8:  # before the workers have moved their state
                 await asyncio.to_thread(kill, nodes, nodes.nodes()[0].name)
         await until(lambda: [len(worker.stats.tasks) for worker in workers] == [4, 4])
-        totals = await asyncio.gather(*(worker.finish() for worker in workers))
+        totals = await asyncio.gather(*(worker.finish(close_windows=True) for worker in workers))
         assert not any(each.late for each in totals)
         return await engine.history("days", 100_000)
 

@@ -31,6 +31,11 @@ BREAKS = (
     "aegis_cluster.stream.Stream.key_by equal_numbers",
     "aegis_cluster.stream.Stream.key_by: equal_numbers",
     "aegis_cluster.stream.WindowedStream: ",
+    "aegis stream run --keep-windows-open",
+    "aegis stream run: --keep-windows-open",
+    "aegis_cluster.stream.running.Running.finish close_windows",
+    "aegis_cluster.stream.ProcessorSettings idle_timeout",
+    "aegis_cluster.stream.settings.ProcessorSettings idle_timeout",
     # Older releases
     "aegis_cluster.cdc.PostgresTarget.place ",
     "aegis_cluster.cdc.SQLiteTarget.place ",

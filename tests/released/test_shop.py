@@ -110,11 +110,10 @@ async def go_on_with_billing(engine, folder) -> int:
 
 async def go_on_with_logins(engine, folder) -> None:
     await shop.log_in(engine)
-    with patch.object(shop.Logins, "fold", autospec=True, side_effect=shop.Logins.fold) as fold:
-        async with shop.logins_of(engine, folder) as logins:
-            await logins.catch_up()
-            assert logins.state("ann") == {"since": program.TIME, "versions": (0, 1, 2)}
-    assert fold.call_count == 2, "the file has the first event"
+    async with shop.logins_of(engine, folder) as logins:
+        await logins.catch_up()
+        assert logins.state("ann") == {"since": program.TIME, "versions": (0, 1, 2)}
+        assert logins.applied == 2, "the file has the first event"
 
 
 async def go_on_with_rights(engine, folder, date) -> None:

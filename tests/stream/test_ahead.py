@@ -188,7 +188,7 @@ def test_warnings_about_late_and_future_records_are_rate_limited(
     with caplog.at_level(logging.WARNING):
         assert said(1) == []
         (first,) = said(2, late=3)
-        assert "dropped records that came too late: 3 at window-1." in first
+        assert "came too late to the topic app.late: 3 at window-1." in first
         assert said(3, late=4) == said(4, late=5) == []
         late, ahead = said(2 + WARN_EVERY_S, late=1, ahead=2)
         assert "10 at window-1" in late
@@ -197,16 +197,16 @@ def test_warnings_about_late_and_future_records_are_rate_limited(
 
 
 @pytest.mark.parametrize("is_taken", [False, True])
-def test_late_records_count_as_dropped_only_without_a_late_stream(is_taken: bool) -> None:
+def test_late_records_go_to_the_late_topic_only_without_a_late_stream(is_taken: bool) -> None:
     app = StreamProcessor(None, "app")
     late = (lambda stream: stream.sink("late")) if is_taken else None
     app.source("in").window(MINUTE, grace=0).aggregate(Count(), late=late).sink("out")
-    task = TopologyTestDriver(app)._tasks["in", 0]
-    node = app.topology.nodes[1]
-    task.context.count_late(node, 2)
-    assert task.take().dropped == ({} if is_taken else {"window-1": 2})
-    assert task.take().dropped == {}
-    assert task.context.late == {"window-1": 2}
+    driver = TopologyTestDriver(app)
+    for second in (HOUR, 0, 1):
+        driver.pipe("in", second, key="k", timestamp=second)
+    assert driver.late == {"window-1": 2}
+    assert len(driver.read("late")) == (2 if is_taken else 0)
+    assert len(driver.read("app.late")) == (0 if is_taken else 2)
 
 
 @pytest.mark.parametrize("moment", [1e12, 10**400, float("nan"), float("-inf")], ids=range(4))

@@ -122,7 +122,7 @@ def taken(task):
             batch.origins,
             batch.windows,
         )
-        for node, _, batch, _ in output.sent
+        for node, _, batch, *_ in output.sent
     ]
     return sent, output.dead, output.counts, output.dropped, task.time.watermark
 
@@ -165,7 +165,7 @@ def one_at_a_time(patch):
     patch.setattr(payload, "read_all", lambda *_: None)
     patch.setattr(message_batch, "decode_keys", lambda *all_: [*map(payload.decode_key, *all_)])
     patch.setattr(Model, "plain_reader", lambda *_: None)
-    patch.setattr(source_step, "all_milliseconds", lambda _: None)
+    patch.setattr(source_step, "all_milliseconds", lambda *_: None)
     patch.setattr(window_steps, "batch_aggregator_of", lambda _: None)
     patch.setattr(join_steps, "batch_aggregator_of", lambda _: None)
     never = property(lambda _: False, lambda *_: None)

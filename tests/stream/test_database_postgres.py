@@ -145,7 +145,7 @@ def test_both_sinks_wait_through_a_restart(server, tmp_path, caplog):
             await until(lambda: "one waits" in caplog.text and "two waits" in caplog.text)
             await asyncio.to_thread(server.start)
             for worker in workers:
-                await worker.finish()
+                await worker.finish(close_windows=True)
 
     asyncio.run(work())
     assert ask(server, "TABLE counts UNION ALL TABLE last") == [("k", 1), ("k", 2), ("k", 2)]

@@ -284,7 +284,7 @@ def test_a_conversion_writes_the_rows_of_tables_again(shop, rekeyed, monkeypatch
     shop.expire("orders")
     shop.order(1)
     assert not planned(shop, version(cents, hundredfold)).warnings
-    shop.run(shop.start(version(cents, hundredfold)).finish())
+    shop.run(shop.start(version(cents, hundredfold)).finish(close_windows=True))
     assert table_rows(file, "debts") == {"ann": -1100, "bob": -200, "cy": -200}
     assert table_rows(file, "last") == {"ann": 100, "bob": 200, "cy": 200}
     assert shop.payloads("out") == [10, 2, 2, 1100]
@@ -306,8 +306,8 @@ def test_a_run_ends_after_a_conversion_before_a_live_table(shop):
         groups = orders.to_table(name="rows", convert=convert).group_by("customer")
         return groups.aggregate(Sum("total"), name="sum").sink("out")
 
-    shop.run(shop.start(version(None)).finish())
-    shop.run(shop.start(version(lambda row: in_cents(row)[0])).finish())
+    shop.run(shop.start(version(None)).finish(close_windows=True))
+    shop.run(shop.start(version(lambda row: in_cents(row)[0])).finish(close_windows=True))
     assert shop.payloads("out") == [10, 1000]
 
 
@@ -344,7 +344,7 @@ def test_a_field_is_added_beside_the_others(shop, is_old):
     plan = planned(shop, app)
     assert plan.reread == 0
     assert "'n' counts only the records from now on" in plan.losses[0]
-    shop.run(shop.start(app).finish())
+    shop.run(shop.start(app).finish(close_windows=True))
     assert shop.payloads("out")[-1] == shop.payloads("more")[-1] == {"n": 1, "sum": 15}
 
 
@@ -499,7 +499,7 @@ def test_state_is_converted_beside_a_busy_version(tmp_path, seed, is_killed):
         running = shop.start(app)
         shop.until("all is published", publishing.done)
         old.kill()
-        shop.run(running.finish())
+        shop.run(running.finish(close_windows=True))
         assert shop.process(app) == {"sum": {f"c{n}": 4000 for n in range(5)}}
 
 

@@ -4,6 +4,7 @@ too."""
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
@@ -12,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aegis_cluster.client.message import Message
+from aegis_cluster.errors import ProcessingFailed
 from aegis_cluster.stream import StreamProcessor
 from aegis_cluster.testing import TopologyTestDriver
 
@@ -105,36 +107,28 @@ def test_a_missing_field_matches_nothing(is_table, how, unmatched, caplog):
 
 @pytest.mark.parametrize("is_table", [False, True])
 @pytest.mark.parametrize(
-    ("left_key", "right_key", "warning"),
-    [
-        ("1", "1", None),
-        (b"1", "1", "keys of type bytes, and its second of type str"),
-        (None, "1", "keys of type None, and its second of type str"),
-        (None, None, "pairs records without a key"),
-    ],
+    ("left_key", "right_key"), [("1", "1"), (b"1", "1"), (None, "1"), (None, None)]
 )
-def test_keys_that_pair_nothing_or_everything_are_a_warning(
-    is_table, left_key, right_key, warning, caplog
+def test_a_join_refuses_messages_without_a_key_and_warns_of_other_types(
+    is_table, left_key, right_key, caplog
 ):
     app = StreamProcessor(None, "app")
     options = {} if is_table else {"within": "1m", "grace": 0}
     right = app.table("r") if is_table else app.source("r")
     app.source("l").join(right, paired, **options).sink("out")
     driver = TopologyTestDriver(app, partitions=4)
-    driver.pipe("r", {"n": "x"}, key=right_key, timestamp=0)
-    driver.pipe("l", {"n": "a"}, key=left_key, timestamp=0)
-    driver.finish()
-    assert len(driver.read("out")) == (left_key == right_key)
-    assert [warning in text for text in caplog.messages] == ([True] if warning else [])
+    with nullcontext() if left_key else pytest.raises(ProcessingFailed, match="has no key"):
+        driver.pipe("r", {"n": "x"}, key=right_key, timestamp=0)
+        driver.pipe("l", {"n": "a"}, key=left_key, timestamp=0)
+        driver.finish()
+        assert len(driver.read("out")) == (left_key == right_key)
+    assert ("keys of type bytes, and its second of type str" in caplog.text) == (left_key == b"1")
 
 
-def test_two_tables_that_pair_rows_by_a_missing_field_warn(caplog):
+def test_two_tables_that_pair_rows_by_a_missing_field_are_refused():
     app = StreamProcessor(None, "app")
     left, right = (app.source(name).key_by("user").to_table() for name in "lr")
     left.join(right, paired).sink("out")
     driver = TopologyTestDriver(app)
-    for topic in "lr":
-        driver.pipe(topic, {"n": topic, "user": None})
-    driver.finish()
-    assert [message.payload for message in driver.read("out")] == [["l", "r"]]
-    assert "pairs records without a key" in caplog.text
+    with pytest.raises(ProcessingFailed, match="has no key"):
+        driver.pipe("l", {"n": "l", "user": None})

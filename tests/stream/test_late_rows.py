@@ -128,5 +128,5 @@ def test_equal_numbers_are_one_key(engine):
     app.source("orders").key_by("id").aggregate(Count()).sink("out")
     engine.publish_many("orders", [{"id": 17}, {"id": 17.0}, {"id": 17.5}])
     with app.start() as running:
-        running.finish()
+        running.finish(close_windows=True)
     assert results(engine, 3) == [1, 1, 2]

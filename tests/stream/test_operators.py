@@ -365,13 +365,15 @@ def test_a_record_modified_in_one_branch_is_unchanged_in_the_others() -> None:
     source = app.source("in")
     source.map(_marked).sink("marked")
     source.sink("raw")
-    source.map(_marked).sink("marked")
-    app.source("in").map(_marked).sink("marked")
-    app.source("in").sink("raw")
+    source.map(_marked).sink("marked-2")
+    app.source("in").map(_marked).sink("marked-3")
+    app.source("in").sink("raw-2")
     driver = TopologyTestDriver(app)
     driver.pipe("in", {"n": [1]})
-    assert values(driver, "raw") == 2 * [{"n": [1]}]
-    assert values(driver, "marked") == 3 * [{"n": [1], "seen": True}]
+    for topic in ("raw", "raw-2"):
+        assert values(driver, topic) == [{"n": [1]}]
+    for topic in ("marked", "marked-2", "marked-3"):
+        assert values(driver, topic) == [{"n": [1], "seen": True}]
 
 
 def _added(total: Any, value: Any) -> Any:

@@ -24,4 +24,4 @@ def test_it_is_late_beyond_the_grace(tmp_path, step, grace, is_late):
         for second in (0, 11, 2):
             shop.run(shop.engine.publish("orders", 1, key="ann", timestamp=from_ms(1_000 * second)))
         app = STEPS[step](shop.app().source("orders"), grace).sink("out")
-        assert bool(shop.run(shop.start(app).finish()).late) == is_late
+        assert bool(shop.run(shop.start(app).finish(close_windows=True)).late) == is_late

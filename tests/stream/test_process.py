@@ -207,7 +207,10 @@ def test_an_idle_source_follows_only_those_in_its_windows():
     a, b, c = map(app.source, "abc")
     for stream in (a, a.merge(b), c.join(app.table("rows"), max)):
         stream.window("1s", grace=0).aggregate(Count())
-    followed = {t: [*followed_topics(app.topology, t).values()] for t in ("a", "b", "c", "rows")}
+    followed = {
+        t: [*followed_topics(app.topology, t, may_be_late=True).values()]
+        for t in ("a", "b", "c", "rows")
+    }
     assert followed == {
         "a": [{"a"}, {"a", "b"}], "b": [{"a", "b"}], "c": [{"c"}], "rows": [{"rows", "c"}]
     }  # fmt: skip

@@ -144,7 +144,7 @@ def test_slow_commits_leave_most_of_the_time_to_a_backlog_of_small_batches(monke
             monkeypatch.setattr(Transaction, "_end_committed", slowly)
             app = StreamProcessor(engine, "app", state_dir=tmp_path)
             running = await app.source("in").map(step).sink("out").start()
-            assert (await running.finish()).written == 200
+            assert (await running.finish(close_windows=True)).written == 200
 
     commits, end = [], Transaction._end_committed
     with simulated(0) as world:

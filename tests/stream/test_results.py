@@ -76,7 +76,7 @@ def write_windows(db, sink, between=lambda results: results):
 @pytest.mark.parametrize("key", [(), "shop", ("window_start", "shop")])
 def test_each_window_of_each_key_gets_a_row(tmp_path, key):
     db = File(tmp_path / "report.db")
-    names = write_windows(db, TableSink(db.path, "t", key=key), lambda r: r.flat_map(lambda v: [v]))
+    names = write_windows(db, TableSink(db.path, "t", key=key), lambda r: r.map(lambda v: v))
     assert names == ["shop" if key else "key", "window_start", "window_end", "value"]
     rows = [(key, start[11:16], end[11:16], n) for key, start, end, n in db.rows()]
     hours = enumerate([1, None, 3])

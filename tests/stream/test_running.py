@@ -679,7 +679,7 @@ def test_a_worker_without_tasks_can_query_large_state(run: Run, tmp_path: Path) 
 
 
 def test_a_failed_query_does_not_prevent_later_answers(run: Run, tmp_path: Path) -> None:
-    """A window's function may fail on the values so far, and each task has keyless messages."""
+    """A window's function may fail on the values so far."""
 
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic("in", TopicConfig(partitions=2))
@@ -694,13 +694,15 @@ def test_a_failed_query_does_not_prevent_later_answers(run: Run, tmp_path: Path)
         async with await begun("one") as first, await begun("two") as two:
             await until(lambda: len(first.stats.tasks) == len(two.stats.tasks) == 1)
             await engine.publish("in", Message(key="k", timestamp=from_ms(0)))
+            keys = ["k"]
             while not (first.stats.processed and two.stats.processed):
-                await engine.publish("in", Message(timestamp=from_ms(0)))
+                keys.append(f"k{len(keys)}")
+                await engine.publish("in", Message(key=keys[-1], timestamp=from_ms(0)))
             for worker in (first, two):
                 with pytest.raises((ZeroDivisionError, RequestTimeout)):
                     await worker.query("k", timeout=1)
             for worker in (first, two):
-                assert list((await worker.range())["n"]) == [None, "k"]
+                assert "k" in (await worker.range())["n"]
 
     run(work)
 

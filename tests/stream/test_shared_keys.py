@@ -100,18 +100,20 @@ def test_keys_that_a_table_would_confuse_stop_the_processor(db, keys):
         run(db, lambda s: s.key_by(lambda n: keys[n % 2]).aggregate(Count()))
 
 
-def test_keyless_records_that_share_a_row_cause_one_warning(db, caplog):
-    run(db, PARTIAL["plain"], partitions=1)
-    assert caplog.text.count("replace each other in one row of the table t") == 1
+def test_keyless_records_that_would_share_a_row_are_refused(db):
+    with pytest.raises(ProcessingFailed, match="replace others in one row of the table t"):
+        run(db, PARTIAL["plain"], partitions=1)
 
 
-def test_other_sinks_get_the_result_of_each_partition_with_a_warning(caplog):
-    app = StreamProcessor(None, "app").source("clicks").aggregate(Count()).sink("out")
-    driver = TopologyTestDriver(app, partitions=2)
-    for number in (0, 1, 1):
-        driver.pipe("clicks", 1, partition=number)
-    assert [message.payload for message in driver.read("out")] == [1, 1, 2]
-    assert caplog.text.count("each partition of clicks has a result of its own") == 1
+@pytest.mark.parametrize("has_sink", [True, False])
+@pytest.mark.parametrize("steps", ["aggregate", "window", "process"])
+def test_no_sink_or_query_gets_a_result_for_each_partition(steps, has_sink):
+    results = PARTIAL[steps](StreamProcessor(None, "app").source("clicks"))
+    driver = TopologyTestDriver(
+        results.sink("out") if has_sink else results.processor, partitions=2
+    )
+    with pytest.raises(ProcessingFailed, match="each partition of clicks would have a result"):
+        driver.pipe("clicks", 1)
 
 
 def paired(stream, **options):
@@ -170,4 +172,4 @@ def test_a_start_refuses_shared_keys_and_then_keyless_totals(tmp_path):
         running = shop.start(counts.to_table().sink("last"))
         shop.run(shop.engine.publish_many("orders", range(40)))
         with pytest.raises(ProcessingFailed, match="the compacted topic last"):
-            shop.run(running.finish())
+            shop.run(running.finish(close_windows=True))

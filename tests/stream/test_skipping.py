@@ -51,7 +51,7 @@ def target(request):
 
 def to_the_end(app):
     with app.start() as running:
-        return running.finish()
+        return running.finish(close_windows=True)
 
 
 def skip_what_stops(app):

@@ -162,6 +162,7 @@ def test_a_record_gets_the_row_of_the_moment_at_which_it_was_stored(place, tmp_p
     async def work(engine):
         shop = JoinModel(engine, table, tmp_path)
         await shop.create()
+        await (await shop.processor().start()).stop()  # records before a first start wait for rows
         await shop.store(25)
         async with await shop.processor(idle_timeout="1h").start() as first:
             await shop.check()
@@ -245,7 +246,7 @@ def test_a_table_of_windows_has_those_that_earlier_records_have_closed(place, tm
         app.source("orders").join(counts, lambda *pair: list(pair), how="left").sink("out")
         async with await app.start():
             found = [message.payload for message in await read(engine, "out", 4)]
-        assert found == [[1, None], [2, 1], [3, 2], [4, 3]]
+        assert found == [[1, 1], [2, 1], [3, 2], [4, 3]]  # the first one waits for the first row
 
     place.run_with_engine(work)
 
@@ -281,6 +282,6 @@ def test_the_warnings_about_late_records_add_up_when_the_processor_stops(place, 
     with caplog.at_level(logging.WARNING):
         assert place.run_with_engine(work) == Totals(read=52, late=51)
     said = Counter(
-        text.split("too late: ")[1].split()[0] for text in caplog.messages if "late" in text
+        text.split("app.late: ")[1].split()[0] for text in caplog.messages if "late" in text
     )
     assert said == {"1": 1, "50": 1}

@@ -55,7 +55,7 @@ def test_a_partition_behind_an_open_transaction_is_not_idle(shop):
             await asyncio.sleep(1)
 
     shop.run(write())
-    assert shop.run(running.finish()).late == 0
+    assert shop.run(running.finish(close_windows=True)).late == 0
     assert sum(shop.payloads("out")) == 5
 
 
@@ -67,7 +67,7 @@ def test_workers_run_to_the_end_and_close_each_window_once(shop, workers, killed
         counts = orders.window("10s", grace="1h").aggregate(Count()).key_by(lambda _: "all")
         counts.window("20s", grace=0).aggregate(Sum()).sink("out")
         async with type(shop.engine).connect(shop.bootstrap) as engine:
-            return await (await app.start(engine)).finish()
+            return await (await app.start(engine)).finish(close_windows=True)
 
     orders = [Message("abcde"[n % 5], n, timestamp=from_ms(1_000 * n)) for n in range(50)]
     shop.run(shop.engine.publish_many("orders", orders))
@@ -96,5 +96,5 @@ def test_a_new_process_is_filled_with_headers_and_keeps_its_timers(shop):
     shop.process(shop.totals())
     assert shop.process(version_2())["seen"] == {1: {"web": 1}}
     assert shop.payloads("more") == []
-    shop.run(shop.start(version_2()).finish())
+    shop.run(shop.start(version_2()).finish(close_windows=True))
     assert (shop.payloads("more"), shop.payloads("out")) == ([{"web": 1}], [1])

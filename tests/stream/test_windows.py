@@ -19,7 +19,6 @@ from aegis_cluster.stream import (
     PROCESSING_TIME,
     Count,
     Hopping,
-    Max,
     Session,
     Sliding,
     StreamProcessor,
@@ -27,7 +26,6 @@ from aegis_cluster.stream import (
     Topology,
     TopologyChanged,
     Tumbling,
-    aggregates,
 )
 from aegis_cluster.stream.runtime.repartition import packed_mark, packed_record
 from aegis_cluster.stream.runtime.task import Task
@@ -349,19 +347,3 @@ def test_seconds_just_before_midnight_belong_to_that_day(is_mixed):
     driver.pipe_many("in", [Message("k", {"t": form}) for form in forms])
     driver.finish()
     assert [message.payload[:10] for message in driver.read("out")] == ["2023-12-31"]
-
-
-@pytest.mark.parametrize(
-    ("values", "largest", "warns"),
-    [(["9.50", "100.00"], "9.50", True), (["10", "20"], "20", False), (["9a", "10a"], "9a", False)],
-)
-def test_numbers_that_are_compared_as_texts_are_a_warning(values, largest, warns, caplog):
-    aggregates._warn_of_numeric_texts.cache_clear()
-    app = StreamProcessor(None, "app")
-    app.source("in").window("1h", grace=0).aggregate(Max()).sink("out")
-    driver = TopologyTestDriver(app)
-    for value in values:
-        driver.pipe("in", value, key="k", timestamp=0)
-    driver.finish()
-    assert [message.payload for message in driver.read("out")] == [largest]
-    assert ("numbers that are texts" in caplog.text) == warns

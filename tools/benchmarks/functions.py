@@ -81,7 +81,7 @@ async def delays(system: Ours, seconds: float) -> Work:
             while (before := running.stats.processed) < count // 10:  # noqa: ASYNC110 - no event
                 await asyncio.sleep(LOOK_S / 4)
             begun = time.perf_counter()
-            await running.finish()
+            await running.finish(close_windows=True)
             figures = rate_since(begun, count - before)
         windows.check(await windows.results_in(system, sink), expected[by])
         return figures[RATE]

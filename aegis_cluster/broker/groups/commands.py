@@ -72,7 +72,7 @@ class OffsetToCommit(NamedTuple):
 
 
 class OffsetMetadata(NamedTuple):
-    """The metadata that a Kafka client stores with an offset."""
+    """The metadata that a client stores with an offset."""
 
     leader_epoch: int
     text: str

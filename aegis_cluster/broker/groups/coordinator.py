@@ -154,7 +154,8 @@ class GroupCoordinator(SpeculativeCoordinator[GroupStateMachine]):
         Refused with `MemberFenced`, `GroupNotEmpty`, `ProducerFenced`. Raises `NotLeader`.
         """
         positions = tuple(OffsetToCommit(*row) for row in request.positions)
-        command = CommitOffsets(request.group, request.session, request.number, positions)
+        notes = (OffsetMetadata(-1, request.note),) * len(positions) if request.note else ()
+        command = CommitOffsets(request.group, request.session, request.number, positions, notes)
         self._commit(exchange, _in_transaction(request, command), partial(_check_commit, request))
 
     def commit_hosted(self, exchange: Exchange, request: CommitHosted) -> None:

@@ -2,11 +2,16 @@
 
 The group has acknowledged the changes of all tables. For a table that is added, its positions are
 set back, and the changes that an earlier selection has delivered are passed over.
+
+The definition is stored in the control topic, where it outlasts a reset of the group. With ACLs a
+reader may lack the right to that, so each commit then has it as a note of the group's offsets.
 """
 
 from __future__ import annotations
 
 import logging
+import zlib
+from base64 import b85decode, b85encode
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -33,7 +38,9 @@ from aegis_cluster.client.read.time_lookup import offsets_at
 from aegis_cluster.errors import ConfigError, Forbidden, GroupNotFound
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.security.acl.feed_topics import control_topic_of
+from aegis_cluster.versions import COMMIT_NOTES, supports_feature
 from aegis_cluster.wire.messages.groups import AskOffsets
+from aegis_cluster.wire.protocol import TEXT_BYTES_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeEvent
@@ -46,6 +53,8 @@ SUBSCRIPTIONS: Final = "subscription"
 """The kind of the messages in the control topic."""
 UNUSED_S: Final = 86_400
 """From this age on, a definition is deleted if its group no longer exists."""
+
+_NOTE_BYTES_MAX: Final = 1 << 20
 
 Offsets = dict[int, int]
 log = logging.getLogger(__name__)
@@ -91,6 +100,24 @@ class SubscriptionPlanner(Planner):
         chosen = self._current.tables, selection.operations, selection.snapshot
         self.label = MemberLabel.of((*chosen, selection.where is None), selection.where)
         self._record: StoredSubscription | None = None
+        self._takes_notes = False
+
+    def note(self) -> str:
+        """Return the text to commit with the group's offsets."""
+        return self._note_of(self._record)
+
+    def _note_of(self, record: StoredSubscription | None) -> str:
+        if record is None or not self._takes_notes:
+            return ""
+        note = b85encode(zlib.compress(msgspec.json.encode(record))).decode()
+        if len(note) > TEXT_BYTES_MAX:
+            raise ConfigError(
+                f"The tables and filters of the subscription {self._group} are too many to store"
+                " with its group. Divide them among two subscriptions, or name tables by a"
+                " pattern.",
+                key="name",
+            )
+        return note
 
     def definition(self) -> Definition:
         return as_json(self._current)
@@ -100,10 +127,15 @@ class SubscriptionPlanner(Planner):
 
     async def plan(self, engine: Any) -> PartPlan:
         plan, stored, record = await self._start(engine)
-        if stored is None and not plan.is_new and engine.cluster.metadata.has_acls:
+        if (
+            stored is None
+            and not plan.is_new
+            and engine.cluster.metadata.has_acls
+            and not self._takes_notes
+        ):
             text = (
-                "This subscription has no visible definition, so an edit is not noticed."
-                f" That takes read and write on the topic {control_topic_of(self._feed)}."
+                "This subscription has no visible definition, so an edit is not noticed. That takes"
+                f" `aegis cluster finalize`, or the right to write {control_topic_of(self._feed)}."
             )
             plan = replace(plan, warnings=(*plan.warnings, text))
         needs_empty_group = record is not None and bool(record.rewind)
@@ -158,12 +190,18 @@ class SubscriptionPlanner(Planner):
         if info is None:
             return _Start(PartPlan(KIND, self.name, is_new=True))
         stored = await load(engine, SUBSCRIPTIONS, self.name, StoredSubscription)
+        known = engine.cluster.metadata  # which `load` has brought up to date
+        self._takes_notes = known.has_acls and supports_feature(COMMIT_NOTES, known.release)
         positions = await self._positions(engine)
+        stored = _noted(positions.values(), stored)
         record = StoredSubscription(str(info.identity), self._current)
         if stored is None or stored.feed != record.feed or not positions:
             return _Start(PartPlan(KIND, self.name, is_new=not positions), stored, record)
         now = stored.rewind or {n: max(0, at.offset) for n, at in positions.items()}
-        was_reset = any(at.is_reset and at.time_ms > stored.reset_ms for at in positions.values())
+        was_reset = any(
+            at.is_reset and not at.note and at.time_ms > stored.reset_ms
+            for at in positions.values()
+        )
         delivered = {} if was_reset and not stored.rewind else dict(stored.delivered)
         plan, behind, repeats = self._decide(stored.definition, stored.replaced)
         if not plan.changes:
@@ -240,13 +278,17 @@ class SubscriptionPlanner(Planner):
             raise ConfigError(" ".join(plan.refusals), key="on_edit")
         if record is not None and record.rewind:
             await self._refuse_members(engine)
-            await store(engine, SUBSCRIPTIONS, self.name, as_json(record))
+            if self._takes_notes:
+                await self._store(engine, record)
+            else:
+                await store(engine, SUBSCRIPTIONS, self.name, as_json(record))
             record = await self._set_positions(engine, record)
         for text in (*plan.warnings, *plan.losses):
             log.warning("%s", text)
         for action in plan.actions:
             log.info("The subscription %s was edited, and will %s.", self._group, action)
         self._record = record
+        self.note()  # raises if it is too long
         if record is not None and record != stored:
             await self._store(engine, record)
             if stored is None:
@@ -293,8 +335,9 @@ class SubscriptionPlanner(Planner):
         cluster = engine.cluster
         positions = {TopicPartition(self._feed, n): at for n, at in record.rewind.items()}
         logs = cluster.metadata.logs_of(positions)
+        note = self._note_of(msgspec.structs.replace(record, rewind={}))
         await coordinators.commit_positions(
-            cluster, self._group, positions, logs, engine.deadline(None)
+            cluster, self._group, positions, logs, engine.deadline(None), note=note
         )
         reset_ms = max(at.time_ms for at in (await self._positions(engine)).values())
         return msgspec.structs.replace(record, rewind={}, reset_ms=reset_ms)
@@ -314,6 +357,18 @@ class SubscriptionPlanner(Planner):
                 # With ACLs, the list lacks the groups of other users.
                 for name in () if engine.cluster.metadata.has_acls else sorted({*old} - names):
                     await store(engine, SUBSCRIPTIONS, name, None)
+
+
+def _noted(
+    positions: Collection[GroupPosition], stored: StoredSubscription | None
+) -> StoredSubscription | None:
+    """Return the definition in the newest commit of a group that has one, or else `stored`."""
+    if noted := [at for at in positions if at.note]:
+        note = max(noted, key=lambda at: at.time_ms).note
+        with suppress(ValueError, zlib.error, msgspec.DecodeError):  # that of a Kafka client
+            text = zlib.decompressobj().decompress(b85decode(note), _NOTE_BYTES_MAX)
+            return msgspec.json.decode(text, type=StoredSubscription)
+    return stored
 
 
 def _latest(offsets: Sequence[Offsets]) -> Offsets:

@@ -86,3 +86,8 @@ class ShownProcessor(ProcessorService):
             f" {totals.written:,} written, {totals.late:,} late, {totals.skipped:,}"
             f" skipped{unmatched}."
         )
+        if count := self.running.left_open:
+            note(
+                f"Windows, joins and timers that stay open for the next run: {count:,}. If the"
+                " input is complete, add --close-windows."
+            )

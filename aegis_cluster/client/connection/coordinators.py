@@ -162,12 +162,14 @@ async def commit_positions(
     epoch: int = 0,
     number: int = 0,
     producer: Sequence[int] = (),
+    note: str = "",
 ) -> None:
     """Commit offsets as a member or, without a member name, while the group has no members.
 
     logs: the log of each partition; a topic that was deleted and created again has other logs.
     session, number: identify the member's process and its commit, so a late repeat is recognised.
     producer: id and epoch, to commit as part of that producer's transaction.
+    note: is stored with each position.
 
     Raises `MemberFenced`, `ProducerFenced`, `GroupNotEmpty`, `RequestTimeout`, `OutcomeUnknown`.
     """
@@ -175,8 +177,11 @@ async def commit_positions(
         PartitionOffset(*partition, logs[partition], at)
         for partition, at in sorted(positions.items())
     )
-    id_and_epoch = producer or (UNSET, UNSET)
-    request = CommitOffsets(group, member, session, epoch, number, rows, *id_and_epoch)
+    absent = None if note else UNSET
+    writer, writer_epoch = producer or (absent, absent)
+    request = CommitOffsets(
+        group, member, session, epoch, number, rows, writer, writer_epoch, note or UNSET
+    )
     await ask_coordinator(cluster, request, deadline)
 
 

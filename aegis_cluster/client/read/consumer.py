@@ -93,6 +93,7 @@ class TopicConsumer:
         self.topics = TopicWatch(session, topics, config, timeout)
         self.config = config
         self.member_prefix = "member"
+        self.commit_note: Callable[[], str] = str
         self._member: forgotten.WatchedMember | None = None
         self.timeout = timeout
         self.max_poll_records = config.max_poll_records or max_poll_records
@@ -615,6 +616,7 @@ class TopicConsumer:
                 topics=self.topics.all,
                 session_timeout_ms=config.session_timeout_ms(defaults.session_timeout_ms),
                 next_log=next_log,
+                note=self.commit_note,
             ),
             start=config.first,
             latest=self.topics.latest.of,

@@ -61,6 +61,7 @@ class MemberConfig:
     static: the name is fixed, so a restart keeps the assignment.
     next_log: above the ids of all Raft logs of its topics, so a coordinator can detect that its
         metadata lacks one.
+    note: returns the text that a commit stores with its offsets.
     """
 
     group: str
@@ -69,6 +70,7 @@ class MemberConfig:
     topics: tuple[str, ...]
     session_timeout_ms: int
     next_log: int = 0
+    note: Callable[[], str] = str
 
 
 @dataclass(frozen=True, slots=True)

@@ -213,6 +213,7 @@ class MemberCommits:
                     epoch=assigned.epoch,
                     number=self._commit_number,
                     producer=producer,
+                    note=self._config.note(),
                 )
             except (MemberFenced, OutcomeUnknown) as error:
                 refusal = error.__cause__ if isinstance(error, OutcomeUnknown) else error

@@ -14,6 +14,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.event.names import Filter
 from aegis_cluster.event.projections.edits import (
     HOW_TO_REBUILD,
+    lack_of_drop,
     lower_revision,
 )
 
@@ -74,3 +75,14 @@ class ProjectionContinuity:
         info = await self._store.info()
         engine = self._store.engine
         return await has_lost_records(engine.cluster, info, partitions, engine.deadline(None))
+
+
+async def obstacle_to_rebuild(
+    projection: Projection, target: object, continuity: ProjectionContinuity, position: str
+) -> str:
+    if await continuity.lacks_applied_events(Checkpoint.of(position)):
+        return (
+            "The store no longer has all events that the tables were built from. To do without"
+            f" their results, {HOW_TO_REBUILD}."
+        )
+    return lack_of_drop(projection, target)

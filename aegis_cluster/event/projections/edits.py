@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from aegis_cluster.client.plans import short_id
-from aegis_cluster.client.read.checkpoint import Checkpoint
-from aegis_cluster.event.projections.base import Projection, StateProjection
-from aegis_cluster.event.projections.decoding import Decoding
-from aegis_cluster.event.target import note_name
+from aegis_cluster.event.projections.base import Projection
 
 if TYPE_CHECKING:
     from aegis_cluster.client.plans import OnEdit
-    from aegis_cluster.event.projections.continuity import ProjectionContinuity
-    from aegis_cluster.event.projections.writer import ProjectionWriter
+    from aegis_cluster.event.projections.decoding import Decoding
 
 HOW_TO_REBUILD: Final = "call `rebuild()`, or run `aegis event project` with --rebuild"
 
@@ -95,39 +90,8 @@ def lack_of_drop(projection: Projection, target: object) -> str:
     return f"{type(projection).__name__} needs a method `drop` to be rebuilt."
 
 
-async def obstacle_to_rebuild(
-    projection: Projection, target: object, continuity: ProjectionContinuity, position: str
-) -> str:
-    if await continuity.lacks_applied_events(Checkpoint.of(position)):
-        return (
-            "The store no longer has all events that the tables were built from. To do without"
-            f" their results, {HOW_TO_REBUILD}."
-        )
-    return lack_of_drop(projection, target)
-
-
 def lower_revision(name: str, revision: int, stored: int) -> str:
     return (
         f"Projection {name!r} is no longer of revision {revision}: another program has rebuilt it"
         f" with revision {stored}. Run that one. To go back, {HOW_TO_REBUILD}."
     )
-
-
-def renaming_refusal(writer: ProjectionWriter, rows: Mapping[str, tuple[int, str]]) -> str:
-    """Return why a projection without a position may not begin; empty if it may.
-
-    rows: the positions and notes of all projections in its target.
-    """
-    projection, decoding = writer.projection, writer.decoding
-    if isinstance(projection, StateProjection):  # its table is named after it
-        return ""
-    for name in rows:
-        if (note := rows.get(note_name("decoding", name))) and name != projection.name:
-            other = writer.renewed(Decoding.read(note[1]))
-            if (other.code, other.topic) == (decoding.code, decoding.topic):
-                return (
-                    f"Projection {projection.name!r} has the same code as {name!r}, and would apply"
-                    " all events to its tables a second time. Keep the old name, or first run"
-                    " `aegis event remove-projection` with the old version."
-                )
-    return ""

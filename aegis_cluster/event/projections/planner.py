@@ -11,14 +11,10 @@ import msgspec
 from aegis_cluster.client.plans import Definition, PartPlan, Planner, changed_settings
 from aegis_cluster.client.read.checkpoint import Checkpoint
 from aegis_cluster.databases.names import name_of
-from aegis_cluster.event.projections.continuity import ProjectionContinuity
+from aegis_cluster.event.projections.continuity import ProjectionContinuity, obstacle_to_rebuild
 from aegis_cluster.event.projections.decoding import Decoding, types_in
-from aegis_cluster.event.projections.edits import (
-    lack_of_drop,
-    lower_revision,
-    obstacle_to_rebuild,
-    renaming_refusal,
-)
+from aegis_cluster.event.projections.edits import lack_of_drop, lower_revision
+from aegis_cluster.event.projections.writer import renaming_refusal
 from aegis_cluster.event.target import BuiltinTarget, Target, note_name
 from aegis_cluster.host.loop_thread import in_thread_to_end
 

@@ -10,7 +10,7 @@ target stores it as the position of a projection with the note's name.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
@@ -31,6 +31,7 @@ from aegis_cluster.errors import (
 from aegis_cluster.event.model import copy_event
 from aegis_cluster.event.postgres_target import PostgresTarget
 from aegis_cluster.event.projections import dead_letters, skips
+from aegis_cluster.event.projections.base import StateProjection
 from aegis_cluster.event.projections.dead_letters import Failed
 from aegis_cluster.event.projections.decoding import Decoding, types_in
 from aegis_cluster.event.projections.target_calls import is_configuration_error
@@ -319,3 +320,23 @@ class ProjectionWriter:
         self.checkpoint = Checkpoint()
         self.applied = 0
         self.skipped = 0
+
+
+def renaming_refusal(writer: ProjectionWriter, rows: Mapping[str, tuple[int, str]]) -> str:
+    """Return why a projection without a position may not begin; empty if it may.
+
+    rows: the positions and notes of all projections in its target.
+    """
+    projection, decoding = writer.projection, writer.decoding
+    if isinstance(projection, StateProjection):  # its table is named after it
+        return ""
+    for name in rows:
+        if (note := rows.get(note_name("decoding", name))) and name != projection.name:
+            other = writer.renewed(Decoding.read(note[1]))
+            if (other.code, other.topic) == (decoding.code, decoding.topic):
+                return (
+                    f"Projection {projection.name!r} has the same code as {name!r}, and would apply"
+                    " all events to its tables a second time. Keep the old name, or first run"
+                    " `aegis event remove-projection` with the old version."
+                )
+    return ""

@@ -31,8 +31,9 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.stream.admin.failures import is_at_failure
+from aegis_cluster.stream.admin.outdated_state import with_outdated_state
 from aegis_cluster.stream.common.advice import RESET_CAVEAT
-from aegis_cluster.stream.common.reading import read_some, stored_offsets
+from aegis_cluster.stream.common.reading import last_batches, read_some, stored_offsets
 from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.conversion import unconverted
@@ -59,6 +60,7 @@ from aegis_cluster.stream.deployments.plan import (
 )
 from aegis_cluster.stream.deployments.sink_checks import (
     checked_sinks,
+    overwritten_before,
     table_contents,
 )
 from aegis_cluster.stream.deployments.table_losses import Gap, TableContents
@@ -68,7 +70,7 @@ from aegis_cluster.stream.runtime.catalogs import check_catalogs
 from aegis_cluster.stream.runtime.repartition import WATERMARK_KIND, trace_of
 from aegis_cluster.stream.runtime.state_offsets import losses, read_entries
 from aegis_cluster.stream.runtime.stored_order import JOIN_BUFFER_KEY, holds_records
-from aegis_cluster.stream.tables.planner import with_repartitions
+from aegis_cluster.stream.tables.planner import table_topics, with_repartitions
 from aegis_cluster.stream.tables.specs import TableSpec
 from aegis_cluster.stream.views.workspace import memory_of_each
 from aegis_cluster.wire.values import unpack
@@ -333,8 +335,9 @@ class _Inspection:
         A start compares the databases only if it would store a deployment. Otherwise it has
         nothing to lose, and its workers find the same faults.
         """
-        comparison = await self._compare()
         stored = self._stored
+        self._stored = await with_outdated_state(self._app, self._topology, stored)
+        comparison = await self._compare()
         if is_preview or comparison.deployment != stored:
             report = await checked_sinks(comparison.topology, stored)
             if report.missing_rows:
@@ -446,6 +449,8 @@ class _Inspection:
         sources = self._topology.source_topics
         has_tables = any(isinstance(n.spec, WriteTable | WriteRows) for n in self._topology.nodes)
         expired = await self._expired(sources if has_tables else read)
+        if expired and not stored.number:  # an application of this name may have been deleted
+            stored = structs.replace(stored, overwritten=await overwritten_before(self._topology))
         logs = {p.topic: log for p, log in self._app.logs(sources).items() if not p.partition}
         self._recreated = {t for t, log in logs.items() if stored.logs.get(t, log) != log}
         busy = await self._busy(stored, has_workers=has_workers)
@@ -474,6 +479,7 @@ class _Inspection:
             frozenset(filter(self._app.is_compacted, sources)),
             await self._traced(busy & stored.record_versions.keys()),
             compacted_sinks(self._engine, self._topology),
+            await self._last_stored(),
             is_at_failure(stored, self._positions),
         )
         return DeploymentComparison(self._topology, self._settings, stored, status)
@@ -544,6 +550,14 @@ class _Inspection:
             for partition, at in self._positions.items()
             if partition in offsets and at.offset > offsets[partition].start
         )
+
+    async def _last_stored(self) -> dict[str, int]:
+        topics = {t for node in self._topology.nodes for t in table_topics(self._topology, node)}
+        times: dict[str, int] = {}
+        for partition in self._app.logs(sorted(topics)):
+            for batch in await last_batches(self._engine, partition):
+                times[partition.topic] = max(times.get(partition.topic, 0), batch.appended_ms or 0)
+        return times
 
     def _unread(self, stored: Deployment) -> frozenset[str]:
         read = {p.topic for p, at in self._positions.items() if at.offset and not at.is_reset}

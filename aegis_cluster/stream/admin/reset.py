@@ -83,11 +83,12 @@ async def reset_application(
 
     keep_state: only skip the records before `to`, by default those that are deleted already. No
         offset moves back then, and captured tables that would miss changes are read again.
-    replace_rows: let the next start replace rows that it cannot compute again.
+    replace_rows: let the next start replace rows that it cannot compute again, and let joins lose
+        the rows of their tables whose messages are deleted.
     dry_run: change nothing.
 
-    Raises `GroupNotFound`, `GroupNotEmpty`, `OffsetOutOfRange`. After any other error, call it
-    again.
+    Raises `GroupNotFound`, `GroupNotEmpty`, `OffsetOutOfRange`, `Misuse`. After any other error,
+    call it again.
     """
     start = Offset.of(to)
     if keep_state and replace_rows:
@@ -101,6 +102,12 @@ async def reset_application(
     if keep_state:
         return await _skip(app, positions, dry_run=dry_run)
     losses = await app.losses(positions)
+    if not (dry_run or replace_rows) and (emptied := await app.emptied_tables()):
+        raise Misuse(
+            f"A join of {app.id} has rows of {listed(emptied)} whose messages are deleted, and a"
+            " reset would leave it without them. Publish these rows again, or accept their loss."
+            " Then add --replace-rows."
+        )
     if losses and (app.stored.table_functions or app.stored.overwritten):
         losses += (_REPLACED_ROWS if replace_rows else _KEPT_ROWS,)
     if not dry_run:
@@ -297,6 +304,16 @@ class _Stopped(Application):
                     f" {gap.described(topic)}."
                 )
         return tuple(losses)
+
+    async def emptied_tables(self) -> list[str]:
+        """Return the topics of joined tables that have lost messages, other than by compaction."""
+        steps = self.stored.steps
+        joins = (s for s in steps if s.shape.startswith(("TableLookup", "TableJoin", "LiveJoin")))
+        topics = {topic_of(origin) for join in joins for side in join.inputs[1:] for origin in side}
+        topics -= {step.topic for step in steps if step.shape.startswith("CapturedTable")}
+        return [
+            topic for topic in self.sources if topic in topics and await gap_of(self, topic, {})
+        ]
 
     async def begin(self, command: str) -> None:
         """Keep workers from starting. One that joins after the check here sees `unfinished`."""

@@ -8,5 +8,5 @@ RESET_CAVEAT: Final = (
 )
 DRAIN_ADVICE: Final = (
     "Run the previous version until it has processed all records, and stop it: `aegis stream run"
-    " MODULE:PROCESSOR --until-end --keep-windows-open` does that, also on a busy topic."
+    " MODULE:PROCESSOR --until-end` does that, also on a busy topic."
 )

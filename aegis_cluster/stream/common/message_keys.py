@@ -6,6 +6,7 @@ import json
 from typing import Any, Final
 
 from aegis_cluster.errors import UnsupportedPayload
+from aegis_cluster.stream.common.ordering import canonical_key, has_null
 from aegis_cluster.wire.types import text_of, type_of
 from aegis_cluster.wire.values import plain_key
 
@@ -52,3 +53,8 @@ def readable_key(key: Any) -> str | bytes | None:
 def readable(text: str) -> str:
     """Return the beginning of a text, without halves of surrogate pairs."""
     return text[:_TEXT_CHARS_MAX].encode(errors="replace").decode()
+
+
+def as_message_key(key: Any) -> Any:
+    """Return a key as a topic has it, so that the foreign key 7 finds the message's key "7"."""
+    return None if has_null(key := canonical_key(key)) else message_key(key)

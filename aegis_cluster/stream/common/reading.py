@@ -80,3 +80,18 @@ async def last_values(
                 found |= {key: value for key, value in rows if key in wanted}
         wanted -= found.keys()
     return {key: value for key, value in found.items() if value is not None}
+
+
+async def last_batches(engine: StreamingEngine, partition: TopicPartition) -> list[RecordColumns]:
+    """Return some of the newest records of a partition; none only if it has none."""
+    kept = await stored_offsets(engine, partition, settled=True)
+    count = 4
+    while True:  # transactions and compaction leave offsets without records
+        left = kept[-count:]
+        found = []
+        while left:
+            batches, left = await read_some(engine, partition, left)
+            found += batches
+        if found or count >= len(kept):
+            return found
+        count *= 8

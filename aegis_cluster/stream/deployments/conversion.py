@@ -16,8 +16,7 @@ from aegis_cluster.client.user_functions import call_sync, copy_result
 from aegis_cluster.errors import Misuse, ProcessingFailed, TopologyChanged
 from aegis_cluster.stream import node_specs
 from aegis_cluster.stream.aggregates import Aggregator, Together, exact_add, exact_sum
-from aegis_cluster.stream.stores.state import prefix_of
-from aegis_cluster.stream.tables.base import entries
+from aegis_cluster.stream.stores.state import entries, prefix_of
 from aegis_cluster.wire.values import pack, pack_record, unpack
 
 if TYPE_CHECKING:

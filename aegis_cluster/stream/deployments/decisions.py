@@ -24,8 +24,8 @@ from aegis_cluster.stream.deployments.deployment import (
     topic_of,
 )
 from aegis_cluster.stream.deployments.diff import Diff, feeds_live_tables, mismatch
+from aegis_cluster.stream.deployments.fill_paths import combines
 from aegis_cluster.stream.deployments.migration import can_become
-from aegis_cluster.stream.deployments.table_losses import combines
 from aegis_cluster.stream.event_time import PROCESSING_TIME
 from aegis_cluster.stream.node_specs import TableLookup
 from aegis_cluster.stream.tables.specs import AwaitTable, SeenKeys, is_derived, is_live
@@ -70,6 +70,8 @@ class DeploymentStatus(NamedTuple):
     traced: frozenset[str] = frozenset()
     """The busy topics whose waiting records name messages that the sources still have."""
     compacted_sinks: frozenset[str] = frozenset()
+    last_stored: Mapping[str, int] = {}
+    """When the last record was stored in each source that feeds the table of a join."""
     is_at_failure: bool = False
     """Whether the application has made no progress since its stored failure."""
 
@@ -325,8 +327,7 @@ def _partial(
         refusal += (
             " That gives up its present state. If the edit leaves this state right, add"
             f" {diff.exemptions.remedy('keep', *judged(diff, diff.recomputed))} instead; otherwise"
-            f" the step can"
-            " convert it with convert=."
+            " the step can convert it with convert=."
         )
     return StepDecision("partial", why, refusal, fill)
 

@@ -158,6 +158,8 @@ class Deployment(Struct, frozen=True):
     exemptions: `keep=` and its like, as the last version has given them; None up to release 0.7.
     replaced: the versions of this revision that edits have replaced; see `version_of`.
     alone: by step, the fingerprint of its own functions, without the steps before it.
+    table_ends: for each join with a table, the time after the last row that was stored at its first
+        start. Earlier records wait for their rows until then.
     """
 
     number: int
@@ -195,6 +197,7 @@ class Deployment(Struct, frozen=True):
     replaced: tuple[str, ...] = ()
     failure: Failure | None = None
     alone: dict[str, str] = field(default_factory=dict)
+    table_ends: dict[str, int] = field(default_factory=dict)
 
     def next_generation(self, now_ms: int) -> int:
         """A generation follows the clock, so that none repeats if stored deployments are lost."""

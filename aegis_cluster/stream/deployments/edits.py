@@ -36,12 +36,12 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node, NodeOutput, Topology
 
 
-def to_recompute(diff: Diff, status: DeploymentStatus) -> frozenset[str]:
+def to_recompute(diff: Diff, status: DeploymentStatus, also: Iterable[str] = ()) -> frozenset[str]:
     """Return the kept steps of streams that give up their state, and are filled again."""
     streams = {name for name in diff.kept if not diff.new[name].is_live}
     candidates = streams - {*diff.converted, *diff.exemptions.names("keep")}
     misfits = (name for name in streams if mismatch(diff.adapted(name), diff.new[name]))
-    names = {*diff.edited_streams, *misfits}
+    names = {*diff.edited_streams, *misfits, *also}
     if is_revised(diff):  # it stands for edits that no fingerprint shows
         unjudged = (name for name in streams - diff.accepted if not diff.new[name].is_automatic)
         names |= {name for name in unjudged if not _stores_copies(diff.topology, diff.nodes[name])}
@@ -54,6 +54,16 @@ def to_recompute(diff: Diff, status: DeploymentStatus) -> frozenset[str]:
                 names.add(node.name)
                 pending.append(node.name)
     return frozenset(names)
+
+
+def retimed(diff: Diff) -> list[str]:
+    """Return the steps with another `grace` or `ttl`. They can go on with their state, but only a
+    new computation counts the records that were late."""
+    return [
+        name
+        for name in diff.kept
+        if name not in diff.accepted and diff.adapted(name).shape != diff.new[name].shape
+    ]
 
 
 def is_revised(diff: Diff) -> bool:

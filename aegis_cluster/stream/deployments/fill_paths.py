@@ -22,6 +22,7 @@ from aegis_cluster.stream.node_specs import (
     TableOf,
     WriteTable,
 )
+from aegis_cluster.stream.tables.specs import Route, TableOutput, TableSpec, is_live
 from aegis_cluster.stream.topology import changes_keys
 
 if TYPE_CHECKING:
@@ -128,3 +129,10 @@ def _inputs_for(topology: Topology, port: NodeOutput) -> list[Edge]:
     node = topology.nodes[port.node]
     sides = [port.output] if isinstance(node.spec, Repartition) else range(len(node.inputs))
     return [Edge(node.number, side) for side in sides]
+
+
+def combines(step: Node) -> bool:
+    is_helper = isinstance(step.spec, TableSpec) and not is_live(step.spec)
+    return not (
+        is_helper or isinstance(step.spec, WriteTable | TableOf | TableLookup | TableOutput | Route)
+    )

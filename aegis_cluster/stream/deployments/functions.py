@@ -162,7 +162,8 @@ class StreamFingerprints:
                 time = "clock" if spec.timestamp is PROCESSING_TIME else spec.timestamp
                 events = spec.reader and spec.reader.events
                 upcasters = {**events.given_upcasters} if events else {}
-                return time, spec.model and _type_of(spec.model.kind), upcasters
+                scale = filter(None, (spec.unit != "s" and spec.unit, spec.zone))
+                return time, spec.model and _type_of(spec.model.kind), upcasters, *scale
             case node_specs.Call():
                 effects = Columns.with_values, Columns.chosen, Columns.with_keys
                 if spec.apply in effects:

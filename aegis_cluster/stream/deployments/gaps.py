@@ -56,7 +56,7 @@ def _before(partition: TopicPartition, record: RecordColumns, source: Source | N
         decoded = batch.values[0] if source.model is None else source.model.decode(value, headers)
         if source.reader is not None:
             (_, _, decoded, time_ms), *_ = source.reader.read(batch)
-        time_of = time_reader(source.timestamp)
+        time_of = time_reader(source.timestamp, source.unit, source.zone)
         return Gap(sent_ms, time_of(decoded) if time_of else time_ms)
     except Exception:  # noqa: BLE001 - the task reports a record that it cannot read
         return Gap(sent_ms, NEVER)

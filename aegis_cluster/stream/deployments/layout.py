@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster import versions
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.basics.topic_roles import PROCESSOR
 from aegis_cluster.client.topics import TopicConfig, create_topic
@@ -68,6 +69,8 @@ class TopicLayout:
     """The sinks that are compacted."""
     boundaries: dict[str, tuple[Boundary, ...]] = field(default_factory=dict)
     """The boundaries of each source."""
+    keeps_types: bool = True
+    """Whether the cluster's release allows `versions.EXACT_ROWS`."""
     declared: Topology | None = None
     """The topology as the program has built it, without the steps that a deployment adds."""
 
@@ -123,6 +126,11 @@ class TopicLayout:
             for number in range(self.partitions[other])
         ]
 
+    def is_serial(self, topic: str) -> bool:
+        """Whether all records of a repartition topic come from one partition of a source."""
+        earlier = {*self.topology.upstream(topic)} & self.topology.repartitions.keys()
+        return len(self.writers(topic)) == 1 and all(map(self.is_serial, earlier))
+
 
 async def ensure_layout(
     engine: StreamingEngine, topology: Topology, settings: ProcessorSettings
@@ -136,9 +144,10 @@ async def ensure_layout(
         sink = await _existing(engine, topic, "writes to")
         message_bytes[topic] = sink.settings.max_message_bytes
     dead = settings.dead_letter_topic(topology.application_id)
-    if settings.on_error == "dead_letter":
-        await engine.create_topic(dead, exist_ok=True)
-        message_bytes[dead] = (await engine.describe_topic(dead)).settings.max_message_bytes
+    letters = [dead] * (settings.on_error == "dead_letter")
+    for topic in letters + [topology.late_topic] * topology.has_late_topic:
+        await engine.create_topic(topic, exist_ok=True)
+        message_bytes[topic] = (await engine.describe_topic(topic)).settings.max_message_bytes
     most = max(partitions.values())
     for topic, node in topology.repartitions.items():
         count = 1 if node.spec.is_single else most
@@ -158,7 +167,14 @@ async def ensure_layout(
     topology = with_feed_waits(topology, partitions)
     keyed = compacted_sinks(engine, topology)
     layout = TopicLayout(
-        topology, partitions, message_bytes, dead, ordered, compacted=keyed, boundaries=boundaries
+        topology,
+        partitions,
+        message_bytes,
+        dead,
+        ordered,
+        compacted=keyed,
+        boundaries=boundaries,
+        keeps_types=versions.supports_feature(versions.EXACT_ROWS, engine.cluster.metadata.release),
     )
     if layout.shares_progress:
         await make_progress_topic(engine, topology)

@@ -21,6 +21,7 @@ from aegis_cluster.stream.stores.state import (
     CLOSED_UNTIL_TAG,
     NO_TIME,
     TIME_BYTES,
+    entries,
     prefix_end,
     prefix_of,
     sortable_bytes,
@@ -28,7 +29,6 @@ from aegis_cluster.stream.stores.state import (
 )
 from aegis_cluster.stream.stores.step_numbers import name_in
 from aegis_cluster.stream.tables import logged
-from aegis_cluster.stream.tables.base import entries
 from aegis_cluster.stream.tables.consistency import was_at_consistent_point
 from aegis_cluster.stream.tables.rebuild import NO_STEPS, Progress
 from aegis_cluster.stream.tables.specs import (

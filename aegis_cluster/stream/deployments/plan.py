@@ -36,6 +36,7 @@ from aegis_cluster.stream.deployments.diff import Diff, diff
 from aegis_cluster.stream.deployments.fingerprint_upgrade import with_present_fingerprints
 from aegis_cluster.stream.deployments.stored_names import with_stored_names
 from aegis_cluster.stream.tables.logged import view_before
+from aegis_cluster.stream.tables.planner import table_topics
 from aegis_cluster.stream.tables.specs import is_live
 
 if TYPE_CHECKING:
@@ -197,9 +198,13 @@ def _judged(
     kept = _compared(topology, settings, stored, status, frozenset())
     is_allowed = edits.is_revised(kept) or not (kept.is_replaced or settings.on_edit == "refuse")
     obstacle = ""
-    if is_allowed and (names := edits.to_recompute(kept, status)):
+    needed = edits.to_recompute(kept, status)
+    wished = edits.to_recompute(kept, status, also=edits.retimed(kept))
+    is_asked = edits.is_revised(kept) or settings.on_edit == "rebuild"
+    attempts = [needed] if is_asked or wished == needed else [wished, needed]
+    for names in filter(None, attempts if is_allowed else ()):
         recomputed = _compared(topology, settings, stored, status, names)
-        if not (edits.is_revised(kept) or settings.on_edit == "rebuild"):
+        if not is_asked:
             decisions = _decisions(recomputed, status)
             fill = _fill(recomputed, decisions.values())
             obstacle = edits.obstacle(recomputed, status, decisions, fill)
@@ -343,6 +348,7 @@ def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deploym
         replaced=_replaced(diff),
         failure=_failure(diff),
         alone=diff.fingerprints.of_steps(),
+        table_ends=_table_ends(diff, status),
     )
     is_changed = diff.is_rebuilt or diff.recomputed or diff.converted
     if deployment.places == stored.places and not is_changed:
@@ -389,6 +395,16 @@ def _failure(diff: Diff) -> Failure | None:
         return failure
     before = {name: diff.old[name].functions for name in diff.kept}
     return structs.replace(failure, before=before) if diff.is_correction else None
+
+
+def _table_ends(diff: Diff, status: DeploymentStatus) -> dict[str, int]:
+    """A join keeps its time as long as its state, so that a backfill gives the same results."""
+    ends = {name: end for name, end in diff.stored.table_ends.items() if name in diff.kept}
+    for name, node in diff.nodes.items():
+        topics = table_topics(diff.topology, node) & status.last_stored.keys()
+        if topics and name not in diff.kept:
+            ends[name] = 1 + max(status.last_stored[topic] for topic in topics)
+    return ends
 
 
 def _resent(diff: Diff, status: DeploymentStatus) -> list[str]:

@@ -12,8 +12,10 @@ from aegis_cluster.client.message import to_ms
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.stream.aggregates import Together
+from aegis_cluster.stream.database import overwritten_table
 from aegis_cluster.stream.deployments.table_losses import TableContents
 from aegis_cluster.stream.node_specs import WriteTable
+from aegis_cluster.stream.sinks.fencing import has_written
 from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS
 from aegis_cluster.stream.tables.logged import view_before
 from aegis_cluster.stream.tables.specs import GroupBy, TableOutput
@@ -58,6 +60,22 @@ async def table_contents(topology: Topology, node: Node) -> TableContents:
         return TableContents(None)
     except SourceError:  # its writer fails at the same, before it changes a row
         return TableContents(0)
+
+
+async def overwritten_before(topology: Topology) -> tuple[str, ...]:
+    """Return the tables of the `DatabaseSink`s whose databases know an application of this name,
+    or do not answer."""
+    tables = set()
+    for sink in topology.database_sinks:
+        if table := overwritten_table(sink):
+            try:
+                is_known = await in_thread_to_end(
+                    partial(has_written, topology.application_id, sink)
+                )
+            except Exception:  # noqa: BLE001 - drivers differ
+                is_known = True
+            tables |= {table} if is_known else set()
+    return tuple(sorted(tables))
 
 
 def _contents(node: Node, app: str) -> TableContents:

@@ -10,15 +10,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from itertools import chain
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from aegis_cluster.stream import node_specs
 from aegis_cluster.stream.database import overwritten_table
 from aegis_cluster.stream.deployments import fill_paths, functions
 from aegis_cluster.stream.deployments.deployment import sink_name
+from aegis_cluster.stream.deployments.fill_paths import combines
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.stores.state import NEVER, NO_TIME
-from aegis_cluster.stream.tables.specs import Route, TableOutput, TableSpec, is_live
+from aegis_cluster.stream.tables.specs import TableSpec, is_live
 from aegis_cluster.stream.topology import NodeOutput
 from aegis_cluster.stream.windows import Session
 
@@ -28,13 +29,6 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.deployments.diff import Diff
     from aegis_cluster.stream.topology import Node, Topology
 
-_ROW_BY_ROW: Final = (
-    node_specs.WriteTable,
-    node_specs.TableOf,
-    node_specs.TableLookup,
-    TableOutput,
-    Route,
-)
 """The steps with state whose result for a key follows from its last record."""
 
 
@@ -203,11 +197,6 @@ def _kept_before(
     return min(latest, contents.windows[1]) + 1
 
 
-def combines(step: Node) -> bool:
-    is_helper = isinstance(step.spec, TableSpec) and not is_live(step.spec)
-    return not (is_helper or isinstance(step.spec, _ROW_BY_ROW))
-
-
 def shared_table_warnings(diff: Diff) -> Iterator[str]:
     """Yield a warning for the tables with `keep_rows=True` whose results begin anew."""
     sinks = (diff.nodes[name] for name, step in diff.new.items() if step.is_table_sink)
@@ -220,8 +209,7 @@ def shared_table_warnings(diff: Diff) -> Iterator[str]:
     if tables:
         yield (
             f"Table {', '.join(sorted(tables))} has keep_rows=True, and is not emptied. Rows for"
-            f" which there"
-            " is no new result stay as they are."
+            " which there is no new result stay as they are."
         )
 
 

@@ -34,8 +34,7 @@ def _duplicate_sinks(topology: Topology) -> Iterator[tuple[Node, str]]:
                 second,
                 (
                     f"{first.name} and {second.name} follow the same steps, so {first.spec.topic}"
-                    f" would get"
-                    " each result twice. If a notebook's cell was run again, create the"
+                    " would get each result twice. If a notebook's cell was run again, create the"
                     " StreamProcessor in the cell that adds its steps."
                 ),
             )

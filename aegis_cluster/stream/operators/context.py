@@ -43,6 +43,7 @@ class OutputRecords(NamedTuple):
     output: int
     batch: Columns
     stamp: int
+    own_marks: Mapping[int, int] = {}
 
 
 class SentWatermark(NamedTuple):
@@ -75,6 +76,10 @@ class FailedRecord(NamedTuple):
     time_ms: int | None = None
 
 
+class LateRecord(Exception):
+    """The reason in the headers of a late record."""
+
+
 class Placement(NamedTuple):
     """How the keys of a source's task are placed.
 
@@ -90,7 +95,7 @@ class Placement(NamedTuple):
 class Output:
     """The results of a task since the last `take`.
 
-    dropped: the number of records that came too late and were dropped, by step.
+    late, dropped: the records for the topic of late ones, and their number by step.
     partly_late: the number of those that came too late for some of their results, by step.
     failed, reasons: by step, the number of failures that were passed over, and one of them.
     ahead: the number of records that are dated too far ahead to move event time.
@@ -100,6 +105,7 @@ class Output:
 
     sent: list[OutputRecords | SentWatermark | ViewRecords] = field(default_factory=list)
     dead: list[FailedRecord] = field(default_factory=list)
+    late: list[FailedRecord] = field(default_factory=list)
     dropped: Counter[str] = field(default_factory=Counter)
     partly_late: Counter[str] = field(default_factory=Counter)
     failed: Counter[str] = field(default_factory=Counter)
@@ -162,6 +168,12 @@ class Context:
     """By the name of a view, why it does not fit these catalogs."""
     awaiting_views: dict[int, Collection[int]] = field(default_factory=dict)
     """For each view without a result, the later steps that wait for one."""
+    is_serial: bool = False
+    """Whether all its records come from one partition of a source, in their order."""
+    own_marks: dict[int, int] = field(default_factory=dict)
+    """Otherwise, the own marks of the current records by their origins; see `own_marks`."""
+    table_ends: Mapping[str, int] = field(default_factory=dict)
+    """As in `Deployment`."""
     workspace: Workspace | None = None
     placement: Placement = field(default_factory=Placement)
     rebuild: Rebuild = field(init=False)
@@ -292,13 +304,30 @@ class Context:
         self.state.put(self.state.prefix_of(node.number, CLOSED_UNTIL_TAG), pack([NO_TIME, mark]))
         return mark
 
-    def count_late(self, node: Node, count: int) -> None:
-        """Count records that came after their window's result."""
-        self.late[node.name] += count
-        self.count("late", count)
+    def keep_late(self, node: Node, batch: Columns) -> None:
+        """Count records that came after their window's result, and keep those that no step
+        takes."""
+        if node.number in self.repeating:
+            return
+        self.late[node.name] += len(batch)
+        self.count("late", len(batch))
         # Output 1 of a step has its late records.
-        if not self.topology.fed_by(NodeOutput(node.number, 1)):
-            self.output.dropped[node.name] += count
+        if self.topology.fed_by(NodeOutput(node.number, 1)):
+            return
+        self.output.dropped[node.name] += len(batch)
+        error = LateRecord(f"It came later than the grace of {node.spec.grace_ms} ms allows.")
+        is_message = self.source.topic in self.topology.source_topics and not any(
+            port.node in self.topology.from_state for port in node.inputs
+        )
+        if is_message:  # its value may be decoded only in part
+            origins = dict.fromkeys(batch.origins)
+            self.output.late += (FailedRecord(node.name, at, error, None) for at in origins)
+            return
+        rows = zip(batch.keys, batch.values, batch.times, strict=True)
+        self.output.late += (
+            FailedRecord(node.name, -1, error, None, (key, value), time)
+            for key, value, time in rows
+        )
 
     def count_partly_late(self, node: Node, count: int = 1) -> None:
         """Count records that are processed, but came too late for some of their results."""
@@ -308,7 +337,7 @@ class Context:
 
     def send(self, node: Node, output: int, batch: Columns) -> None:
         """Send records to a topic."""
-        self.output.sent.append(OutputRecords(node, output, batch, self.stamp))
+        self.output.sent.append(OutputRecords(node, output, batch, self.stamp, self.own_marks))
 
     def publish(self, node: Node, records: list[tuple[bytes, bytes | None]]) -> None:
         """Send records to the topic of a view."""

@@ -12,8 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.client.user_functions import call, copy_result
 from aegis_cluster.stream.common.columns import Columns
+from aegis_cluster.stream.common.message_keys import as_message_key
 from aegis_cluster.stream.errors import WindowTooLarge
 from aegis_cluster.stream.operators.guarded_aggregates import with_copied_values
+from aegis_cluster.stream.operators.own_marks import StoredMarks, gets_own_marks
 from aegis_cluster.stream.operators.steps import GatheringStep, Step
 from aegis_cluster.stream.operators.stored_values import Values
 from aegis_cluster.stream.operators.terms import batch_aggregator_of
@@ -21,16 +23,18 @@ from aegis_cluster.stream.operators.waiting_lookups import WaitingLookups, Waiti
 from aegis_cluster.stream.stores.due_times import DueTimeIndex
 from aegis_cluster.stream.stores.state import (
     NEVER,
+    NO_TIME,
     TIME_BYTES,
     StateCache,
     key_bytes,
     key_order,
     names_of,
     page_of,
+    sortable_bytes,
     split_key,
     time_of,
 )
-from aegis_cluster.stream.topology import follows_key_by
+from aegis_cluster.stream.topology import follows_key_by, has_text_keys
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.types import UNCHANGED
 from aegis_cluster.wire.values import unpack
@@ -267,7 +271,17 @@ class _PairingStep(GatheringStep):
         self._out = Columns.empty()
         self._skips_null = follows_key_by(context.topology, node)
         """Whether the key None is a missing field, which matches nothing, as in SQL. Otherwise
-        messages have been published without a key, and count as one key."""
+        `KeyChecks` refuses it."""
+        self._has_text_keys = has_text_keys(context.topology, node)
+        self._gets_own_marks = gets_own_marks(context.topology, node)
+        self._own_marks = StoredMarks(context, node.number)
+
+    def _key_at(self, batch: Columns, index: int) -> Any:
+        """Return a record's key as the join compares it."""
+        return as_message_key(batch.keys[index]) if self._has_text_keys else batch.keys[index]
+
+    def _own_mark(self, origin: int) -> int:
+        return self.context.own_marks.get(origin, NO_TIME) if self._gets_own_marks else NO_TIME
 
     async def finish(self, mark: int) -> None:
         """Process the collected batch.
@@ -297,7 +311,8 @@ class _PairingStep(GatheringStep):
         time = batch.times[index]
         mark = batch.marks[index]
         origin = batch.origins[index]
-        self._out.add(batch.keys[index], result, time, mark, origin, *self.metadata(batch, index))
+        key = self._key_at(batch, index)
+        self._out.add(key, result, time, mark, origin, *self.metadata(batch, index))
 
     async def _paired(self, left: Any, right: Any) -> Any:
         return await call(copy_result, self.node.spec.function, left, right)
@@ -310,7 +325,12 @@ class TableLookupStep(_PairingStep):
         super().__init__(node, context)
         self._table = StateCache(context.state, node.number, b"t", has_rows=True)
         self.caches = [self._table]
-        self.waiting = WaitingLookups(context.state, node.number)
+        self.waiting = WaitingLookups(context.state, node.number, self._name_of)
+        self._table_end = context.table_ends.get(node.name, 0)
+        """Records that were stored before this wait for their rows until then."""
+
+    def _name_of(self, key: Any) -> bytes:
+        return key_bytes(as_message_key(key) if self._has_text_keys else key)
 
     @property
     def ceiling(self) -> int:
@@ -325,15 +345,22 @@ class TableLookupStep(_PairingStep):
         await self._time_out(NEVER)
         await super().finish(self._mark)
 
+    async def pause(self) -> None:
+        await self._time_out(self._table_end)
+        await super().finish(self._mark)
+
     async def _time_out(self, stamp: int) -> None:
         for record in self.waiting.take_until(stamp):
             if self.node.spec.how == "left":
                 await self._join_waiting(record, None)
             else:
+                self._own_marks.pop(sortable_bytes(record.origin))
                 self.context.count("unmatched", 1)
 
     async def _join_waiting(self, record: WaitingRecord, row: Any) -> None:
         key, value, time, mark, origin, metadata = record
+        if (own_mark := self._own_marks.pop(sortable_bytes(origin))) != NO_TIME:
+            self.context.own_marks[origin] = own_mark
         try:
             result = await self._paired(value, row)
         except Exception as error:  # noqa: BLE001 - joining functions are the user's
@@ -349,7 +376,7 @@ class TableLookupStep(_PairingStep):
     async def _take(self, batch: Columns, index: int, side: int) -> None:
         key = batch.keys[index]
         value = batch.values[index]
-        name = key_bytes(key)
+        name = self._name_of(key)
         if side == _RIGHT:
             self._table.put(name, value)
             if value is not None and self.waiting.first_due < NEVER:
@@ -358,10 +385,16 @@ class TableLookupStep(_PairingStep):
             return
         can_match = key is not None or not self._skips_null
         row = self._table.get(name) if can_match else None
-        if row is None and can_match and self.node.spec.wait_ms:
+        stamp = self.context.stamp
+        if (
+            row is None
+            and can_match
+            and (due := max(stamp + (self.node.spec.wait_ms or 0), self._table_end)) > stamp
+        ):
             place = batch.times[index], batch.marks[index], batch.origins[index]
             record = WaitingRecord(key, value, *place, self.metadata(batch, index))
-            self.waiting.add(name, self.context.stamp + self.node.spec.wait_ms, record)
+            self.waiting.add(name, due, record)
+            self._own_marks.put(sortable_bytes(record.origin), self._own_mark(record.origin))
         elif row is not None or self.node.spec.how == "left":
             result = await self._paired(value, row)
             self._send(batch, index, result)
@@ -370,7 +403,7 @@ class TableLookupStep(_PairingStep):
 
     def query(self, key: Any) -> Any:
         """Return the table's value for a key."""
-        return self._table.get(key_bytes(key))
+        return self._table.get(self._name_of(key))
 
 
 class TableJoinStep(_PairingStep):
@@ -385,9 +418,8 @@ class TableJoinStep(_PairingStep):
         self._how = node.spec.how
 
     async def _take(self, batch: Columns, index: int, side: int) -> None:
-        key = batch.keys[index]
         value = batch.values[index]
-        name = key_bytes(key)
+        name = key_bytes(self._key_at(batch, index))
         before = [table.get(name) for table in self._sides]
         now = list(before)
         now[side] = copy_value(value)
@@ -444,7 +476,7 @@ class StreamJoinStep(_PairingStep):
         late = self._late
         self._late = Columns.empty()
         if len(late):
-            self.context.count_late(self.node, len(late))
+            self.context.keep_late(self.node, late)
             await self.emit(late, 1)
 
     def due_times(self) -> tuple[int, int] | None:
@@ -456,14 +488,20 @@ class StreamJoinStep(_PairingStep):
             await self.finish(dues[-1])
             self._mark = mark
 
+    def count_open(self) -> int:
+        self.flush()
+        return sum(self._sends_unpaired[name[0]] for _, name, _ in self._ends.stored())
+
     async def _take(self, batch: Columns, index: int, side: int) -> None:
-        key = batch.keys[index]
+        key = self._key_at(batch, index)
         value = batch.values[index]
         time = batch.times[index]
         mark = batch.marks[index]
         origin = batch.origins[index]
         due = time + self._wait
-        if due <= self._mark:
+        own_mark = self._own_mark(origin)
+        reached = max(self._mark, own_mark)
+        if due <= reached:
             self._late.add(key, value, time, mark, origin)
             return
         name = key_bytes(key)
@@ -478,6 +516,13 @@ class StreamJoinStep(_PairingStep):
                 " joined. Use a larger limit= for join().",
                 limit=self._limit,
             )
+        # Two records meet only if neither had expired by the own mark of the other.
+        partners = [
+            (position, stored)
+            for position, stored in partners
+            if time_of(position[:TIME_BYTES]) + self._wait > own_mark
+            and due > self._own_marks.get(bytes([1 - side]) + name + position)
+        ]
         results = []
         metadata = self.metadata(batch, index)
         for _, (theirs, _has_met) in partners:
@@ -486,7 +531,8 @@ class StreamJoinStep(_PairingStep):
             results.append(await self._paired(*map(copy_value, pair)))
         own_position = self._sides[side].position(time, origin)
         self._sides[side].put(name, own_position, [value, bool(partners)])
-        if can_match and first + self._wait <= self._mark:  # its oldest partners are gone
+        self._own_marks.put(bytes([side]) + name + own_position, own_mark)
+        if can_match and first + self._wait <= reached:  # its oldest partners are gone
             self.context.count_partly_late(self.node)
         self._ends.put(due, bytes([side]) + name + own_position, True)
         for (position, (theirs, has_met)), result in zip(partners, results, strict=True):
@@ -499,6 +545,7 @@ class StreamJoinStep(_PairingStep):
         if mark <= self._mark:
             return
         for due, rest, _ in self._ends.take_until(mark):
+            self._own_marks.pop(rest)
             side = rest[0]
             name = rest[1:-_POSITION_BYTES]
             own_position = rest[-_POSITION_BYTES:]

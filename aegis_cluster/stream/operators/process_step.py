@@ -65,6 +65,10 @@ class ProcessStep(Step):
             await self._fire(due, entry, self.context.origin)
         await self._hand_on()
 
+    def count_open(self) -> int:
+        self.flush()
+        return sum(1 for _ in self._timers.stored())
+
     def due_times(self) -> tuple[int, int] | None:
         return self._timers.bounds()
 

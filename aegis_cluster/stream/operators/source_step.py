@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import takewhile
+from itertools import starmap, takewhile
 from typing import TYPE_CHECKING, Any, Protocol
 
 from aegis_cluster.errors import CorruptRecord
@@ -22,7 +22,13 @@ from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.operators.time_sources import moves_time
 from aegis_cluster.stream.record import decoded_headers
 from aegis_cluster.stream.stores.state import NEVER, NO_TIME
-from aegis_cluster.wire.payload import distinct_headers, encode_payload
+from aegis_cluster.wire.payload import (
+    declaration_in,
+    decode_payload,
+    distinct_headers,
+    encode_payload,
+)
+from aegis_cluster.wire.types import restored
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.typed import Schemas
@@ -57,7 +63,7 @@ class SourceStep(Step):
     def __init__(self, node: Node, context: Context, schemas: Schemas | None) -> None:
         super().__init__(node, context)
         self._schemas = schemas
-        self._time_of = time_reader(node.spec.timestamp)
+        self._time_of = time_reader(node.spec.timestamp, node.spec.unit, node.spec.zone)
         self.reader: SpecialTopic | None = node.spec.reader
         roots = context.topology.roots(context.source.topic)
         is_table = node.spec.timestamp is None and any(root.spec.timestamp for root in roots)
@@ -110,11 +116,13 @@ class SourceStep(Step):
                 batch.headers = [decoded_headers(stored) for _, stored in _encoded(records)]
             if source.model is not None:
                 batch = await self._typed(batch, records)
+            elif _has_models(records):
+                batch = batch.with_values([*starmap(_as_declared, _encoded(records))])
         if source.timestamp is PROCESSING_TIME:  # the previous worker's clock may have been ahead
             batch.times = [max(now_ms, before)] * len(batch)
         elif time_of is not None:
             field = source.timestamp if isinstance(source.timestamp, str) else None
-            if field and (found := all_milliseconds(column_of(batch.values, field))):
+            if field and (found := all_milliseconds(column_of(batch.values, field), source.unit)):
                 batch.times = found
             else:
                 batch = self._timed(time_of, batch.values, batch)
@@ -214,6 +222,19 @@ def _encoded(records: Records) -> list[tuple[bytes | None, Any]]:
     if (stored := records.columns) is None:  # in the test driver
         return getattr(records, "encoded", None) or list(map(encode_payload, records.values))
     return list(zip(stored.values, stored.headers, strict=True))
+
+
+def _has_models(records: Records) -> bool:
+    """Whether some values are models whose fields have types that JSON lacks."""
+    if (stored := records.columns) is None:
+        headers: Sequence[Any] = [each for _, each in getattr(records, "encoded", ())]
+    else:
+        headers = distinct_headers(stored.headers) if stored.has_headers else ()
+    return any(declaration_in(each).model for each in headers)
+
+
+def _as_declared(value: bytes | None, headers: Any) -> Any:
+    return restored(decode_payload(value, headers), declaration_in(headers).model)
 
 
 def part_of(records: Any, start: int, end: int) -> Any:

@@ -6,8 +6,9 @@ of the topology."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from itertools import compress, groupby
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import chain, compress, groupby
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.client.user_functions import (
@@ -89,6 +90,13 @@ class Step:
     async def close(self) -> None:
         """Send the results that wait for event time, because the input has ended."""
 
+    async def pause(self) -> None:
+        """End a run whose input may go on later."""
+
+    def count_open(self) -> int:
+        """Return the number of windows, timers and records whose results wait for event time."""
+        return 0
+
     def due_times(self) -> tuple[int, int] | None:
         """Return its watermarks at which the first and the last of these results are due."""
         return None
@@ -127,6 +135,28 @@ class Step:
             if shift:
                 given = given.with_marks([mark - shift for mark in batch.marks])
             await step.process(given, index)
+
+    @contextmanager
+    def only_along(self, edges: Collection[tuple[int, int]]) -> Iterator[None]:
+        """Let records from this step reach only these inputs of later steps."""
+        wiring = {self: self.next}
+        waiting = [self]
+        for step in waiting:
+            step.next = {
+                output: [
+                    (later, side) for later, side in all_ if (later.node.number, side) in edges
+                ]
+                for output, all_ in step.next.items()
+            }
+            for later, _ in chain.from_iterable(step.next.values()):
+                if later not in wiring:
+                    wiring[later] = later.next
+                    waiting.append(later)
+        try:
+            yield
+        finally:
+            for step, outputs in wiring.items():
+                step.next = outputs
 
 
 class FunctionCaller:

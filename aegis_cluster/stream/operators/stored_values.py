@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.stream.stores.state import TIME_BYTES, sortable_bytes, time_of
-from aegis_cluster.wire.values import pack_record, unpack
+from aegis_cluster.wire.values import unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
@@ -48,7 +48,7 @@ class Values:
 
     def put(self, key: bytes, position: bytes, value: Any) -> None:
         """Add a value. Raises `UnsupportedPayload`."""
-        self._context.state.put(self._prefix + key + position, pack_record(value))
+        self._context.state.put(self._prefix + key + position, self._context.state.pack_row(value))
 
     def get(self, key: bytes, position: bytes) -> Any:
         """Return a value, or None if it was deleted."""

@@ -14,9 +14,14 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node, Topology
 
 
-def followed_topics(topology: Topology, topic: str) -> dict[int | None, set[str]]:
+def followed_topics(
+    topology: Topology, topic: str, *, may_be_late: bool
+) -> dict[int | None, set[str]]:
     """Return the topics that the idle partitions of a source follow: under None for the whole task,
-    and by repartition node for those that have to follow more."""
+    and by repartition node for those that have to follow more.
+
+    may_be_late: the user accepts that another topic closes windows in which its own records belong.
+    """
     steps = topology.steps(topic)
     timed = [node for node in steps if node.follows_event_time]
     after_timed = topology.behind(timed)
@@ -28,7 +33,12 @@ def followed_topics(topology: Topology, topic: str) -> dict[int | None, set[str]
         waiting = [n for n in topology.behind([end]) if n.follows_event_time or n in after_ttl]
         if waiting:
             sources = (topology.nodes[number].spec for number in _sources(topology, waiting))
-            ends[end.number] = {topic}.union(*(source.topics for source in sources))
+            topics = {name for source in sources for name in source.topics}
+            ends[end.number] = {topic} | topics
+            timed_later = (node for node in waiting if not isinstance(node.spec, TableOf))
+            own = (topology.nodes[number].spec for number in _sources(topology, timed_later))
+            if not may_be_late and any(topic in source.topics for source in own):
+                ends[end.number] = {topic}
     if timed:
         reachable = {topic}.union(*(ends.get(node.number, ()) for node in after_timed))
     else:

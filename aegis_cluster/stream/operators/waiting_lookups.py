@@ -6,11 +6,11 @@ number of the one before it with the same key, so neither a row nor a timeout sc
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.stream.stores.state import NEVER, key_bytes, prefix_end, sortable_bytes
-from aegis_cluster.wire.values import pack, pack_record, unpack
+from aegis_cluster.wire.values import pack, unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.stores.state import TaskState
@@ -37,8 +37,11 @@ class WaitingLookups:
     first_mark: the watermark of the first one. All three are `NEVER` while none waits.
     """
 
-    def __init__(self, state: TaskState, node: int) -> None:
+    def __init__(
+        self, state: TaskState, node: int, name_of: Callable[[Any], bytes] = key_bytes
+    ) -> None:
         self._state = state
+        self._name_of = name_of
         self._records = state.prefix_of(node, b"w")
         self._newest = state.prefix_of(node, b"k")
         self._parked = state.prefix_of(node, PARKED_TAG)
@@ -55,7 +58,9 @@ class WaitingLookups:
         """Let a record with this encoded key wait. Raises `UnsupportedPayload`."""
         before = unpack(self._state.get(self._newest + name) or pack(-1))
         *fields, metadata = record
-        self._state.put(self._key(self._end), pack_record([due, before, *fields, *metadata]))
+        self._state.put(
+            self._key(self._end), self._state.pack_row([due, before, *fields, *metadata])
+        )
         self._state.put(self._newest + name, pack(self._end))
         self._end += 1
         self.last_due = due
@@ -78,7 +83,7 @@ class WaitingLookups:
         """Remove and yield the records that have timed out at this stamp."""
         while self._first < self._end and self.first_due <= stamp:
             _, record = self._remove(self._first)
-            newest = self._newest + key_bytes(record.key)
+            newest = self._newest + self._name_of(record.key)
             if self._state.get(newest) == pack(self._first):
                 self._state.delete(newest)
             self._save()
@@ -90,8 +95,8 @@ class WaitingLookups:
             due = self.first_due
             number = self._first
             *fields, metadata = record = next(self.take_until(due))
-            name = self._parked + key_bytes(record.key) + sortable_bytes(number)
-            self._state.put(name, pack_record([due, *fields, *metadata]))
+            name = self._parked + self._name_of(record.key) + sortable_bytes(number)
+            self._state.put(name, self._state.pack_row([due, *fields, *metadata]))
 
     def unpark(self) -> None:
         """Let the parked records wait again, in the order of their timeouts."""
@@ -100,7 +105,7 @@ class WaitingLookups:
         for (due, key, value, time, mark, origin, *metadata), name in parked:
             self._state.delete(name)
             record = WaitingRecord(key, value, time, mark, origin, tuple(metadata))
-            self.add(key_bytes(key), due, record)
+            self.add(self._name_of(key), due, record)
 
     def _key(self, number: int) -> bytes:
         return self._records + sortable_bytes(number)

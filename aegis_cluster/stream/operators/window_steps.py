@@ -12,7 +12,7 @@ later than the grace allows.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from heapq import heappop, heappush
 from inspect import isawaitable
@@ -20,11 +20,13 @@ from math import gcd
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.user_functions import abandon, begin, call, copy_result
-from aegis_cluster.limits import STREAM_BATCH_TERMS_MAX, STREAM_TERMS_MAX
+from aegis_cluster.limits import STREAM_BATCH_TERMS_MAX, STREAM_PAGE_ROWS, STREAM_TERMS_MAX
 from aegis_cluster.stream.aggregates import Aggregator
 from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.errors import WindowTooLarge
+from aegis_cluster.stream.node_specs import WriteTable
 from aegis_cluster.stream.operators.guarded_aggregates import with_copied_values
+from aegis_cluster.stream.operators.own_marks import gets_own_marks
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.operators.stored_values import Values, origin_in
 from aegis_cluster.stream.operators.terms import Collected, batch_aggregator_of
@@ -53,7 +55,7 @@ from aegis_cluster.wire.copies import copy_value
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.operators.context import Context
-    from aegis_cluster.stream.topology import Node
+    from aegis_cluster.stream.topology import Node, Topology
 
 
 _NOTHING: Final = object()
@@ -88,6 +90,7 @@ class WindowingStep(Step):
         self._aggregate = with_copied_values(spec.aggregate)
         self._mark = context.state.closed_until(node.number, context.time.watermark)
         self._values = Values(context, node.number, b"v")
+        self._gets_own_marks = gets_own_marks(context.topology, node)
         self._out = Columns.empty()
         self._late = Columns.empty()
         self._early = Columns.empty()
@@ -97,7 +100,8 @@ class WindowingStep(Step):
         """The keys that have changed, by name, for preliminary results. A crash loses them."""
 
     async def process(self, batch: Columns, index: int) -> None:
-        for row in self._single_rows(batch):
+        own_marks = self.context.own_marks if self._gets_own_marks else {}
+        for row in self._single_rows(batch, own_marks):
             key = batch.keys[row]
             value = batch.values[row]
             time = batch.times[row]
@@ -111,7 +115,10 @@ class WindowingStep(Step):
             if self._touched is not None and mark >= self._early_at:
                 await self._add_early(mark, origin)
             try:
-                is_late = not self._add(key, value, time, origin)
+                if origin in own_marks:
+                    is_late = not self._add_behind(own_marks[origin], key, value, time, origin)
+                else:
+                    is_late = not self._add(key, value, time, origin)
             except Exception as error:  # noqa: BLE001 - aggregates and keys are the user's
                 self.context.failed(self.node, origin, error)
                 continue
@@ -121,7 +128,7 @@ class WindowingStep(Step):
                 self._touched[key_bytes(key)] = key
         await self._hand_on()
 
-    def _single_rows(self, batch: Columns) -> Iterable[int]:
+    def _single_rows(self, batch: Columns, own_marks: Mapping[int, int]) -> Iterable[int]:
         """Return the records to process one by one. Iterating takes care of those between them."""
         return range(len(batch))
 
@@ -196,7 +203,7 @@ class WindowingStep(Step):
             await self.emit(early, 2)
         await self.emit(out)
         if len(late):
-            self.context.count_late(self.node, len(late))
+            self.context.keep_late(self.node, late)
             await self.emit(late, 1)
 
     def _next_due(self) -> int:
@@ -206,6 +213,15 @@ class WindowingStep(Step):
     def _add(self, key: Any, value: Any, time: int, origin: int) -> bool:
         """Add a record to its windows. Returns False if it is late."""
         raise NotImplementedError
+
+    def _add_behind(self, own_mark: int, key: Any, value: Any, time: int, origin: int) -> bool:
+        """Call `_add` as if the step had come to a record's own mark."""
+        mark = self._mark
+        self._mark = max(mark, own_mark)
+        try:
+            return self._add(key, value, time, origin)
+        finally:
+            self._mark = mark
 
     async def _advance(self, mark: int, origin: int) -> None:
         """Send due results, with the previous watermark, since the steps that follow have to take
@@ -298,15 +314,19 @@ class AlignedStep(WindowingStep):
         self._panes: dict[int, list[Collected]] = {}
         """The open windows of each pane: a span of time in which no window begins or ends."""
 
-    def _single_rows(self, batch: Columns) -> Iterable[int]:
+    def _single_rows(self, batch: Columns, own_marks: Mapping[int, int]) -> Iterable[int]:
         if self._batch_aggregator is not None and self._failed.next_due == NEVER:
             if self._terms > STREAM_TERMS_MAX:
                 self._apply_terms_until(NEVER)
             self._terms += len(batch) * (self._size // self._every)
             with suppress(Exception):  # a bad key or state fails again, with its record
-                columns = batch, names_of(batch.keys), self._batch_aggregator.terms(batch.values)
+                terms = self._batch_aggregator.terms(batch.values)
+                if own_marks:
+                    pairs = zip(terms, batch.origins, strict=True)
+                    terms = [None if origin in own_marks else term for term, origin in pairs]
+                columns = batch, names_of(batch.keys), terms
                 return () if self._collect_all(*columns) else self._collect(*columns)
-        return super()._single_rows(batch)
+        return super()._single_rows(batch, own_marks)
 
     def _collect_all(self, batch: Columns, names: list[bytes], terms: list[Any]) -> bool:
         """Collect a batch at once if it lies in one pane and `_collect` would yield nothing."""
@@ -385,6 +405,34 @@ class AlignedStep(WindowingStep):
     async def close(self) -> None:
         # A local day may be longer than its size.
         await self._close_all(self._open.dues, self._size * (2 if self._calendar else 1))
+
+    async def pause(self) -> None:
+        """Give the table sinks the results so far, which the final ones will replace."""
+        if not (edges := _paths_to_window_rows(self.context.topology, self.node)):
+            return
+        self.flush()
+        with self.only_along(edges):
+            for due, name, state in self._open.stored():
+                key, _ = split_key(name)
+                end = due - self._grace
+                with suppress(Exception):  # it is reported if the final result fails too
+                    if (contents := self._contents(key, name, end, state)) is not _NOTHING:
+                        result = await self._early_result(contents)
+                        self._send(key, result, self._start_of(end), end, self.context.origin)
+                if len(self._out) >= STREAM_PAGE_ROWS:
+                    await self._hand_on()
+                    await self.context.spill()
+            await self._hand_on()
+
+    def count_open(self) -> int:
+        self.flush()
+        return sum(1 for _ in self._open.stored())
+
+    def _contents(self, key: Any, name: bytes, end: int, state: Any) -> Any:
+        """Return the contents of an open window; see `_open_of`."""
+        if self._incremental is not None:
+            return self._incremental.result(copy_value(state))
+        return self._so_far(key, name, self._start_of(end), end - 1, end)
 
     def due_times(self) -> tuple[int, int] | None:
         return self._open.bounds()
@@ -507,12 +555,8 @@ class AlignedStep(WindowingStep):
             state = self._open.get(due, name, _NOTHING)
             if state is not _NOTHING:
                 end = due - self._grace
-                start = self._start_of(end)
-                if self._incremental is not None:
-                    result = self._incremental.result(copy_value(state))
-                else:
-                    result = self._so_far(key, name, start, end - 1, end)
-                open_windows.append((start, end, result))
+                contents = self._contents(key, name, end, state)
+                open_windows.append((self._start_of(end), end, contents))
         return open_windows
 
 
@@ -539,6 +583,15 @@ class SessionStep(WindowingStep):
 
     async def close(self) -> None:
         await self._close_all(self._ends.dues, self._gap + 1)
+
+    def count_open(self) -> int:
+        self.flush()
+        return sum(1 for _ in self._ends.stored())
+
+    def _add_behind(self, own_mark: int, key: Any, value: Any, time: int, origin: int) -> bool:
+        """Which sessions are still open for a record beyond its grace depends on other
+        partitions."""
+        return time + self._grace >= own_mark and self._add(key, value, time, origin)
 
     def due_times(self) -> tuple[int, int] | None:
         return self._ends.bounds()
@@ -601,3 +654,19 @@ def window_step(node: Node, context: Context) -> WindowingStep:
     if isinstance(node.spec.window, Session):
         return SessionStep(node, context)
     return AlignedStep(node, context)
+
+
+def _paths_to_window_rows(topology: Topology, window: Node) -> set[tuple[int, int]]:
+    """Return the edges on which a window's final result certainly replaces a row of an earlier
+    one."""
+    edges: set[tuple[int, int]] = set()
+    for sink in topology.behind([window]):
+        path = [sink]
+        while isinstance(sink.spec, WriteTable) and (port := path[-1].inputs[0]):
+            node = topology.nodes[port.node]
+            if port == (window.number, 0):
+                edges.update((step.number, 0) for step in path)
+            if getattr(node.spec, "apply", None) is not Columns.with_values:
+                break
+            path.append(node)
+    return edges

@@ -134,6 +134,8 @@ class ActiveTasks(dict[TopicPartition, Task]):
             ordered=self.layout.ordered,
             deployment=self.layout.deployment,
             key_checks=self._key_checks,
+            is_serial=self.layout.is_serial(partition.topic),
+            keeps_types=self.layout.keeps_types,
         )
         self.set_limit(task)
         task.is_loading = partition.topic in self._loaded_first

@@ -23,6 +23,7 @@ from aegis_cluster.errors import AegisError, MessageTooLarge
 from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES, STREAM_CYCLE_RECORDS_MAX
 from aegis_cluster.stream.common.message_keys import (
     NULL_KEY,
+    as_message_key,
     key_in_topic,
 )
 from aegis_cluster.stream.event_time import moment_of
@@ -33,6 +34,7 @@ from aegis_cluster.stream.operators.context import (
     SentWatermark,
     ViewRecords,
 )
+from aegis_cluster.stream.operators.own_marks import gets_own_marks, tolerance_ms
 from aegis_cluster.stream.runtime.dead_letters import (
     Original,
     original_of,
@@ -53,7 +55,7 @@ from aegis_cluster.stream.sinks.messages import (
     result_message,
 )
 from aegis_cluster.stream.stores.changelog import record_key
-from aegis_cluster.stream.stores.state import NO_TIME
+from aegis_cluster.stream.stores.state import NEVER, NO_TIME
 from aegis_cluster.stream.tables.specs import TableOutput
 from aegis_cluster.wire.partitioner import partitions_for
 from aegis_cluster.wire.values import pack_key, plain_key
@@ -161,18 +163,27 @@ class CommitCycle:
         if taken.ahead:
             self.ahead[task.name] += taken.ahead
         for dead in [*taken.dead, *refused.dead]:
-            if isinstance(records, Message):
-                original = Original(records)
-            elif dead.row:
-                time = None if dead.time_ms is None else moment_of(max(0, dead.time_ms))
-                original = Original(Message(*dead.row, timestamp=time))
-            else:
-                original = self._original(task, dead, records)
-            topic = self._layout.dead_letter_topic
-            limit = self._layout.message_bytes[topic]
-            more = replay_headers(self._layout.topology, dead.step, topic, original.place)
-            letter = dead_message(dead, task.source, original.message, limit, more)
-            self._messages[topic].append(letter)
+            self._add_letter(self._layout.dead_letter_topic, task, dead, records)
+        for late in taken.late:
+            self._add_letter(self._layout.topology.late_topic, task, late, records)
+
+    def _add_letter(
+        self, topic: str, task: Task, failed: FailedRecord, records: Records | Message | None
+    ) -> None:
+        if isinstance(records, Message):
+            original = Original(records)
+        elif failed.row:
+            time = None if failed.time_ms is None else moment_of(max(0, failed.time_ms))
+            original = Original(Message(*failed.row, timestamp=time))
+        else:
+            original = self._original(task, failed, records)
+        more = {}
+        if topic == self._layout.dead_letter_topic:
+            more = replay_headers(self._layout.topology, failed.step, topic, original.place)
+        limit = self._layout.message_bytes[topic]
+        self._messages[topic].append(
+            dead_message(failed, task.source, original.message, limit, more)
+        )
 
     def note(self, partition: TopicPartition, key: bytes, value: bytes) -> None:
         """Add a record for one of the application's own topics."""
@@ -231,6 +242,10 @@ class CommitCycle:
         epoch = task.rebuild.progress.epoch if is_table else 0
         limit = self._layout.message_bytes[topic]
         encoded = key_in_topic if is_table else pack_key
+        if sent.node.spec.as_text:
+            encoded = _packed_text
+        marks = self._own_marks(sent, topic)
+        pack_row = task.state.pack_row
         # Behind a step with state, a record may be the result of many messages.
         is_traced = sent.node.inputs[sent.output].node not in self._layout.topology.from_state
         if task.context.on_error != "dead_letter" or task.is_behind_repartition or not is_traced:
@@ -245,12 +260,21 @@ class CommitCycle:
             provenance = None if records is None else provenance_of(task, records, origin)
             try:
                 packed = packed_record(
-                    sent.output, key, value, time, *metadata, epoch, provenance, trace
+                    sent.output,
+                    key,
+                    value,
+                    time,
+                    *metadata,
+                    epoch,
+                    provenance,
+                    trace,
+                    marks.get(index),
+                    pack_row,
                 )
                 name = _text_key(encoded, key) if type(key) is str else record_key(encoded(key))
                 if (size := len(name) + len(packed) + more) > limit:
                     self._check_size(size, topic)
-            except AegisError as error:
+            except (AegisError, TypeError) as error:
                 task.context.failed(sent.node, origin, error, key=key)
                 continue
             values.append(packed)
@@ -259,6 +283,24 @@ class CommitCycle:
             partitions = partitions_for(keys, self._layout.partitions[topic])
             for partition, packed in zip(partitions, values, strict=True):
                 self._stamped[topic, task.name, partition].append((packed, sent.stamp))
+
+    def _own_marks(self, sent: OutputRecords, topic: str) -> dict[int, int]:
+        """Return the own marks of the records that need one, by index."""
+        topology = self._layout.topology
+        batch = sent.batch
+        tolerance = tolerance_ms(topology, sent.node, is_serial=self._layout.is_serial(topic))
+        if tolerance == NEVER:
+            return {}
+        marks = batch.marks
+        if sent.own_marks and gets_own_marks(topology, sent.node):
+            earlier = (sent.own_marks.get(origin, NO_TIME) for origin in batch.origins)
+            marks = [*map(max, marks, earlier)]
+        if max(marks) - min(batch.times) <= tolerance:
+            return {}
+        rows = enumerate(zip(marks, batch.times, strict=True))
+        return {
+            at: mark for at, (mark, time) in rows if mark - time > tolerance and mark != NO_TIME
+        }
 
     def _mark(self, writer: str, marked: SentWatermark) -> None:
         topic = self._layout.topology.repartition_topic(marked.node)
@@ -381,3 +423,7 @@ class CommitCycle:
 @lru_cache(_KEYS_REMEMBERED)
 def _text_key(encoded: Callable[[Any], bytes], key: str) -> bytes:
     return record_key(encoded(key))
+
+
+def _packed_text(key: Any) -> bytes:
+    return pack_key(as_message_key(key))

@@ -33,19 +33,10 @@ async def write_converted_rows(task: Task) -> bool:
 async def _write_rows(task: Task, source: Step) -> None:
     """Send all results of a step to its table sinks, and to nothing else."""
     edges = paths_to_tables(task.context.topology, source.node)
-    on_path = {source.node.number, *(edge.node for edge in edges)}
-    wiring = {step: step.next for step in task.steps if step.node.number in on_path}
-    for step, outputs in wiring.items():
-        step.next = {
-            output: [
-                (later, side) for later, side in followers if (later.node.number, side) in edges
-            ]
-            for output, followers in outputs.items()
-        }
     watermark = task.context.watermark
     source.flush()
     cursor = b""
-    try:
+    with source.only_along(edges):
         while edges and (page := await source.rows_from(cursor, STREAM_PAGE_ROWS)):
             batch = Columns.empty()
             for name, row in page:
@@ -53,6 +44,3 @@ async def _write_rows(task: Task, source: Step) -> None:
             await source.emit(batch)
             await task.context.spill()
             cursor = page[-1][0] + b"\0"
-    finally:
-        for step, outputs in wiring.items():
-            step.next = outputs

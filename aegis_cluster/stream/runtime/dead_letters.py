@@ -70,9 +70,11 @@ def original_of(task: Task, dead: FailedRecord, records: Records | None) -> Orig
     advanced."""
     if dead.window is None and task.join_buffer and dead.offset in task.join_buffer.taken:
         return repartitioned(task.join_buffer.taken[dead.offset][0])
-    if records is None or dead.window is not None or dead.offset not in records.offsets:
+    if records is None or dead.window is not None:
         return Original(Message())
-    index = records.offsets.index(dead.offset)
+    index = bisect_left(records.offsets, dead.offset)
+    if records.offsets[index : index + 1] != [dead.offset]:
+        return Original(Message())
     if task.is_behind_repartition:
         return repartitioned(records.values[index])
     # The payload is decoded again, since functions may have changed their values.
@@ -88,8 +90,10 @@ def repartitioned(data: bytes) -> Original:
     if kind == WATERMARK_KIND:
         return Original(Message())
     key, value, time_ms, *more = fields
-    if len(more) > 2 and isinstance(more[2], list):
-        source = Provenance(*more[2])
+    provenance = more[2] if len(more) > 2 else None
+    provenance = provenance["provenance"] if isinstance(provenance, dict) else provenance
+    if isinstance(provenance, list):
+        source = Provenance(*provenance)
         key = key if source.key is None else source.key
         return Original(_message(key, value, source.time_ms, source.headers), source.place)
     return Original(_message(key, value, time_ms, more[1] if more else ()))

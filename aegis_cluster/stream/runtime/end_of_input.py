@@ -2,7 +2,7 @@
 
 A source's task ends at the offset that its partition had at the request, or at the next transaction
 boundary of a CDC topic. The task of a repartition topic ends where its partition does once all
-writers have finished. A task has finished when it has closed its windows, and that is committed.
+writers have finished. A task has finished when it has sent all that is due, and that is committed.
 
 Workers notify each other of finished tasks.
 
@@ -46,6 +46,7 @@ class EndOfInput:
         self._ends: dict[TopicPartition, int] = {}
         self._closed: dict[TopicPartition, Task] = {}
         """Closed tasks. A refused commit replaces them, so that they are closed again."""
+        self.left_open: dict[TopicPartition, int] = {}
         self._busy_at = self._cluster.now()
         self._list_tasks()
         board.is_finishing = True
@@ -117,6 +118,7 @@ class EndOfInput:
                 task.time.level_writers()
             self._closed[task.source] = task
             await task.close(now_ms, closes_windows=self.closes)
+            self.left_open[task.source] = sum(step.count_open() for step in task.steps)
             self._tasks.commit_cycle.add(task)
         elif task.source not in self._tasks.commit_cycle.changed:
             self._finished.add(task.name)

@@ -22,13 +22,13 @@ from aegis_cluster.stream.stores.state import (
     TIME_BYTES,
     MemoryStore,
     TaskState,
+    entries,
     key_bytes,
     prefix_of,
     split_key,
 )
 from aegis_cluster.stream.stores.step_numbers import labels_of
 from aegis_cluster.stream.tables import logged, specs
-from aegis_cluster.stream.tables.base import entries
 from aegis_cluster.stream.tables.rebuild import Progress
 from aegis_cluster.wire.partitioner import key_hash
 from aegis_cluster.wire.values import pack, unpack

@@ -1,4 +1,4 @@
-"""Warns of keys with which a join pairs nothing, or pairs everything."""
+"""Refuses messages without a key before a join, and warns of types with which it pairs nothing."""
 
 from __future__ import annotations
 
@@ -6,9 +6,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.errors import Misuse
+from aegis_cluster.stream.common.message_keys import as_message_key
+from aegis_cluster.stream.deployments.deployment import has_message_keys
 from aegis_cluster.stream.node_specs import TableJoin
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.topology import follows_key_by
+from aegis_cluster.stream.topology import has_text_keys
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.common.columns import Columns
@@ -35,11 +38,17 @@ class JoinKeyCheck(Step):
         self._step = step
         self._types = types
         self._warn_once = warn_once
-        # In a join of two tables, None is a key like any other.
-        has_stream = not isinstance(step.node.spec, TableJoin)
-        self._skips_null = has_stream and follows_key_by(step.context.topology, step.node)
+        topology = step.context.topology
+        # After a key_by(), a stream's None matches nothing, like NULL. Two tables would pair it.
+        pairs_none = isinstance(step.node.spec, TableJoin)
+        self._needs_keys = [
+            pairs_none or has_message_keys(topology, port) for port in step.node.inputs
+        ]
+        self._has_text_keys = has_text_keys(topology, step.node)
 
     async def process(self, batch: Columns, index: int) -> None:
+        if self._needs_keys[index] and None in batch.keys:
+            batch = without_keyless(self, batch, "the join cannot find its partner")
         if self._types.left.isdisjoint(self._types.right):
             self._check(batch.keys, index)
         await self._step.process(batch, index)
@@ -48,14 +57,10 @@ class JoinKeyCheck(Step):
         left = self._types.left
         right = self._types.right
         seen = right if index else left
-        seen.update(_type_of(key) for key in keys if key is not None or not self._skips_null)
-        if "None" in left & right:
-            self._warn_once(
-                self.node,
-                f"{self.node.name} pairs records without a key with each other, as if they had one"
-                " key. To join them by a field, put a key_by() before each input.",
-            )
-        elif left and right and left.isdisjoint(right):
+        if self._has_text_keys:
+            keys = [*map(as_message_key, keys)]
+        seen.update(_type_of(key) for key in keys if key is not None)
+        if left and right and left.isdisjoint(right):
             self._warn_once(
                 self.node,
                 f"{self.node.name} has matched nothing so far, because its first input has keys of"
@@ -68,3 +73,15 @@ def _type_of(key: Any) -> str:
     if type(key) is tuple:
         return f"({', '.join(map(_type_of, key))})"
     return "None" if key is None else type(key).__name__
+
+
+def without_keyless(step: Step, batch: Columns, why: str, remedy: str = "") -> Columns:
+    """Let the records without a key fail, and return the others."""
+    error = Misuse(
+        f"The record has no key, so {why}. Publish with keys, or put a key_by() before this"
+        f" step{remedy}"
+    )
+    for key, origin in zip(batch.keys, batch.origins, strict=True):
+        if key is None:
+            step.context.failed(step.node, origin, error)
+    return batch.chosen(key is not None for key in batch.keys)

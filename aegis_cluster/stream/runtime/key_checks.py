@@ -1,8 +1,8 @@
 """Keeps the partial results of one key from replacing each other in a sink.
 
 A step with state sees only the records of its own partition. If records have no key, or a key is
-in several partitions, each partition computes a part of that key's result. A sink with one row for
-each key would keep only the part that came last.
+in several partitions, each partition computes a part of that key's result. A sink would get parts
+in place of the whole, or keep only the last one.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ import logging
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from aegis_cluster.errors import Misuse
 from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.runtime.exports import tags_of
-from aegis_cluster.stream.runtime.join_key_checks import JoinKeyCheck, JoinKeyTypes
+from aegis_cluster.stream.runtime.join_key_checks import JoinKeyCheck, JoinKeyTypes, without_keyless
 from aegis_cluster.stream.runtime.placement import PlacementCheck
 from aegis_cluster.stream.sinks.shared_keys import keyed_sink
+from aegis_cluster.stream.tables.planner import topics_before
 from aegis_cluster.stream.tables.specs import GroupBy, View
 from aegis_cluster.stream.topology import NodeOutput, changes_keys
 
@@ -69,13 +69,16 @@ class KeyChecks:
         if isinstance(node.spec, _JOINS):
             types = self._join_types.setdefault(node.number, JoinKeyTypes())
             return JoinKeyCheck(step, types, self.warn_once)
-        if isinstance(node.spec, spec.WriteTable):
-            if _has_message_keys(topology, node):
+        if isinstance(node.spec, spec.WriteTable | spec.TableOf):
+            if _has_message_keys(topology, node) and not _reads_special(topology, node):
                 return _KeyCheck(step, self, [_Path(node)])
         elif isinstance(node.spec, (*_AGGREGATES, spec.Process)):
             is_split = topic in topology.source_topics and self.layout.partitions[topic] > 1
             paths = [*_paths(topology, node)]
-            if any(is_split or keyed_sink(path.sink, self.layout.compacted) for path in paths):
+            is_final = bool(paths) or not topology.behind([node])
+            if (is_split and is_final) or any(
+                keyed_sink(path.sink, self.layout.compacted) for path in paths
+            ):
                 return _KeyCheck(step, self, paths)
         return step
 
@@ -106,7 +109,7 @@ class _KeyCheck(Step):
         keyed = [path for path in paths if keyed_sink(path.sink, layout.compacted)]
         self._sink = keyed_sink(keyed[0].sink, layout.compacted) if keyed else ""
         self._keeps_keys = any(not path.is_rekeyed for path in keyed)
-        self._is_sink = isinstance(step.node.spec, spec.WriteTable)
+        self._is_sink = isinstance(step.node.spec, spec.WriteTable | spec.TableOf)
 
     async def process(self, batch: Columns, index: int) -> None:
         if None in batch.keys:
@@ -118,31 +121,16 @@ class _KeyCheck(Step):
 
     def _after_keyless(self, batch: Columns) -> Columns:
         """Return the records that may go on."""
-        name = self.node.name
-        topic = self.context.source.topic
-        if self._is_split and self._sink:
-            error = Misuse(
-                f"The record has no key, so the partitions of {topic} would overwrite each other's"
-                f" results in {self._sink}. Publish with keys, or put a key_by() before this step;"
-                ' key_by(lambda _: "all") gives one result for all records'
-            )
-            for key, origin in zip(batch.keys, batch.origins, strict=True):
-                if key is None:
-                    self.context.failed(self.node, origin, error)
-            return batch.chosen(key is not None for key in batch.keys)
         if self._is_sink:
-            self._checks.warn_once(
-                self.node,
-                f"records without a key replace each other in one row of {self._sink}. For a row"
-                " each, put a key_by() before the sink.",
-            )
-        elif self._is_split and not isinstance(self.node.spec, spec.Process):
-            self._checks.warn_once(
-                self.node,
-                f"{name} gets records without a key, so each partition of {topic} has a result of"
-                ' its own. For one result, put key_by(lambda _: "all") before it.',
-            )
-        return batch
+            why = f"it would replace others in one row of {self._sink or 'the table'}"
+            remedy = ""
+        elif self._is_split:
+            why = f"each partition of {self.context.source.topic} would have a result of its own"
+            why += f" in {self._sink}" * bool(self._sink)
+            remedy = '; key_by(lambda _: "all") gives one result for all records'
+        else:
+            return batch
+        return without_keyless(self, batch, why, remedy)
 
     def _check_owners(self, batch: Columns) -> None:
         """Raise `ProcessingFailed` if two states would share a row. Skipping the record is no
@@ -222,3 +210,13 @@ def _has_message_keys(topology: Topology, node: Node) -> bool:
         not (step.is_stateful or changes_keys(step)) and _has_message_keys(topology, step)
         for step in earlier
     )
+
+
+def _reads_special(topology: Topology, node: Node) -> bool:
+    """Whether a step is a table of a view's messages or of changes, where some have no key."""
+    sources = (
+        root.spec
+        for topic in topics_before(topology, node.inputs[0])
+        for root in topology.roots(topic)
+    )
+    return isinstance(node.spec, spec.TableOf) and any(source.reader for source in sources)

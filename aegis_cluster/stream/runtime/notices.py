@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.stream.topology import own_topic
+
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.stream.runtime.commit_cycle import CommitCycle
@@ -94,9 +96,10 @@ class WorkerWarnings:
         """Log the records that were counted since the last warning."""
         if self._late:
             LOG.warning(
-                "%s dropped records that came too late: %s. Give window() or join() a longer"
-                " grace=, or take the records of windows with aggregate(…, late=…).",
+                "%s has sent records that came too late to the topic %s: %s. To count them, give"
+                " window() or join() a longer grace=, and compute the results again.",
                 self._application,
+                own_topic(self._application, ".late"),
                 _listed(self._late),
             )
         if self._partly_late:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.operators.source_step import SourceStep
-from aegis_cluster.stream.stores.state import prefix_end, prefix_of, split_key
-from aegis_cluster.stream.tables.base import RESULTS_TAG, entries
+from aegis_cluster.stream.stores.state import entries, prefix_end, prefix_of, split_key
+from aegis_cluster.stream.tables.base import RESULTS_TAG
 from aegis_cluster.stream.tables.specs import is_derived
 
 if TYPE_CHECKING:

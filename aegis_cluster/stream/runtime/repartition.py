@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.client.message import to_row
@@ -24,6 +24,8 @@ ONLY_A_STAMP: Final = pack([WATERMARK_KIND, "", NO_TIME])
 """A message that only carries its writer's stamp. Earlier releases take it for an old watermark."""
 OF_FIRST_INPUT: Final = b"\x94\x00", b"\x96\x00", b"\x97\x00"
 """How `packed_record` begins for output 0."""
+MORE_AT: Final = 6
+"""The field with a record's epoch, provenance or own mark."""
 TRACE_AT: Final = 7
 """The field at which a record's `Trace` begins."""
 
@@ -87,22 +89,35 @@ def packed_record(
     epoch: int = 0,
     provenance: list[Any] | None = None,
     trace: Sequence[int | None] = (),
+    mark: int | None = None,
+    pack_row: Callable[[Any], bytes] = pack_record,
 ) -> bytes:
     """Encode a record for a repartition topic.
 
     epoch: of the rebuild that has computed it.
     provenance: for its dead letter. It takes the place of the epoch, which only rows have.
+    mark: its own mark, if it needs one. That takes the same place, in a dict if with a provenance.
 
     Raises `UnsupportedPayload`.
     """
-    if not (window or headers or epoch or provenance):
+    more: Any = epoch or provenance or 0
+    if mark is not None:
+        more = {"mark": mark, "provenance": provenance} if provenance or not mark else mark
+    if not (window or headers or more):
         if trace:
-            return pack_record([output, key, value, time, None, [], 0, *trace])
-        return pack_record([output, key, value, time])
+            return pack_row([output, key, value, time, None, [], 0, *trace])
+        return pack_row([output, key, value, time])
     record = [output, key, value, time, window, to_row(b"", 0, None, headers)[3] if headers else []]
-    if epoch or provenance or trace:
-        record += [epoch or provenance or 0, *trace]
-    return pack_record(record)
+    if more or trace:
+        record += [more, *trace]
+    return pack_row(record)
+
+
+def own_mark_of(row: list[Any]) -> int | None:
+    """Return the own mark of a stream's record, if it has one."""
+    more = row[MORE_AT] if len(row) > MORE_AT else None
+    mark = more["mark"] if type(more) is dict else more or None
+    return mark if type(mark) is int else None
 
 
 class Repartitions:

@@ -13,10 +13,12 @@ from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.deployments.deployment import superseded
 from aegis_cluster.stream.record import decoded_headers
 from aegis_cluster.stream.runtime.repartition import (
+    MORE_AT,
     OF_FIRST_INPUT,
     ONLY_A_STAMP,
     PLAIN_FIELDS,
     WATERMARK_KIND,
+    own_mark_of,
     ready_in,
 )
 
@@ -42,6 +44,7 @@ class RepartitionInput:
         """Return one batch for each input of the repartition's node."""
         parts = [Columns.empty() for _ in node.inputs]
         has_rows = self._context.topology.carries_rows(node)
+        self._context.own_marks = {}
         start = 0
         for (kind, size), run in groupby(records, lambda row: (row[0], len(row))):
             rows = list(run)
@@ -56,7 +59,27 @@ class RepartitionInput:
             elif not has_rows or self._is_current(0):
                 keys, payloads, times = ([row[at] for row in rows] for at in (1, 2, 3))
                 parts[kind].extend(keys, payloads, times, self._time.watermark, origins)
+            if size > MORE_AT and not has_rows:
+                self._take_own_marks(rows, origins, parts[kind])
         return parts
+
+    def _take_own_marks(self, rows: list[Any], origins: list[int], batch: Columns) -> None:
+        """The own marks of a single writer are the task's watermark."""
+        time = self._time
+        marks = [*map(own_mark_of, rows)]
+        if not self._context.is_serial or len(time.writers) > 1:  # its source may have grown
+            pairs = zip(origins, marks, strict=True)
+            self._context.own_marks |= {
+                origin: mark
+                for origin, mark in pairs
+                if mark is not None and mark <= time.max_plausible
+            }
+        elif marks.count(None) < len(marks):
+            writer = next(iter(time.writers))
+            for at, mark in enumerate(marks, len(batch) - len(marks)):
+                if mark is not None:
+                    time.note(writer, mark)
+                batch.marks[at] = time.watermark
 
     def _take_marks(self, rows: list[Any]) -> None:
         progress = self._context.rebuild.progress

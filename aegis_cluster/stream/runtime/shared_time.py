@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 Source = TypeVar("Source")
 
 SHARE_S: Final = 1.0
+IDLE_S: Final = 5.0
+"""Without an `idle_timeout`, a partition follows the others of its topic after this time."""
 LAG_S: Final = 2.0
 """The timeout for finding out whether partitions are idle. Nothing is processed meanwhile."""
 FRESH_S: Final = 5.0
@@ -159,8 +161,12 @@ class EventTime:
         self._tasks = tasks
         self._exchange = board
         topology = tasks.layout.topology
-        self._followed = {t: followed_topics(topology, t) for t in topology.source_topics}
         idle_ms = tasks.settings.close_after_idle_ms
+        may_be_late = tasks.settings.idle_timeout is not None or idle_ms is not None
+        self._followed = {
+            topic: followed_topics(topology, topic, may_be_late=may_be_late)
+            for topic in topology.source_topics
+        }
         self._idle_input = None if idle_ms is None else IdleInput(tasks, idle_ms)
         self._has_topic = tasks.layout.shares_progress
         self.newest_ms = 0
@@ -316,7 +322,7 @@ class EventTime:
         self, subscriber: Subscriber, mine: Collection[TopicPartition], now: float
     ) -> None:
         """Find partitions that were read to their end and have had no record for `idle_timeout`."""
-        quiet_s = arguments.seconds(self._tasks.settings.idle_timeout)
+        quiet_s = arguments.seconds(self._tasks.settings.idle_timeout or IDLE_S)
         if self._idle_input is not None:
             quiet_s = min(quiet_s, self._idle_input.idle_ms / 1000)
         active_at = self._tasks.active_at

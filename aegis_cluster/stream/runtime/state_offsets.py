@@ -49,6 +49,7 @@ class SourceProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     filled: the next offset of an unfinished fill.
     last: the checkpoint after the last record that was processed.
     is_recreated: the state has the records of an earlier topic of this name. It is never stored.
+    watermark: that of the task, which may have no state of its own to keep it in.
     """
 
     log: int
@@ -57,6 +58,7 @@ class SourceProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     filled: int | None = None
     last: Point | None = None
     is_recreated: bool = False
+    watermark: int | None = None
 
     def filled_until(self, deployment: Deployment) -> int | None:
         """Return the offset at which the deployment's fill goes on; None if it is done."""
@@ -240,6 +242,10 @@ class OwnOffsets:
             subscriber.pause([partition])
         if not self._topology.feeds_state(partition.topic):
             return
+        if entry and entry.watermark is not None and not self._topology.stateful(partition.topic):
+            is_filled = partition.topic in self._deployment.fill.topics
+            if not is_filled or entry.generation == self._deployment.generation:
+                task.time.watermark = max(task.time.watermark, entry.watermark)
         if entry is not None and (group is not None or entry.is_recreated):
             await _require_history(
                 self._app, self._topology, partition, entry, group, self._deployment
@@ -344,8 +350,11 @@ class OwnOffsets:
                 )
                 generation = self._deployment.generation
                 last = task.last or entry.last
+                # Otherwise each tick of the clock, or of an idle partition, would be a new entry.
+                has_moved = (positions[partition], filled) != (entry.offset, entry.filled)
+                watermark = task.time.watermark if has_moved else entry.watermark
                 self._sent[partition] = SourceProgress(
-                    entry.log, positions[partition], generation, filled, last
+                    entry.log, positions[partition], generation, filled, last, watermark=watermark
                 )
         # Unchanged entries are sent with the others, so that all are near the end of the topic.
         if any(entry != self._entries[partition] for partition, entry in self._sent.items()):

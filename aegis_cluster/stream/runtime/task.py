@@ -86,6 +86,7 @@ class Task:
     ordered: the repartition topics that are sorted by stamp.
     deployment: the stored topology.
     key_checks: keep partial results for one key from overwriting each other in a sink.
+    is_serial, keeps_types: as in `TopicLayout`.
 
     Raises `TopologyChanged` if the state in the store is from another topology.
     """
@@ -107,6 +108,8 @@ class Task:
         deployment: Deployment | None = None,
         schemas: Schemas | None = None,
         key_checks: KeyChecks | None = None,
+        is_serial: bool = False,
+        keeps_types: bool = True,
     ) -> None:
         self.source = TopicPartition(topic, partition)
         self.position = 0
@@ -124,7 +127,7 @@ class Task:
         """The task's views and their inputs, if it has any."""
         self.is_behind_repartition = topic in topology.repartitions
         self._reads_changes = topology.is_read_as_changes(topic)
-        self.state = state = TaskState(store)
+        self.state = state = TaskState(store, keeps_types=keeps_types)
         self.time = TaskTime(writers, max_ahead_ms, by_clock=topic in topology.by_clock)
         self.log = log
         self._schemas = schemas
@@ -142,6 +145,8 @@ class Task:
         if deployment is not None:
             migrate(state, topology, topic, deployment)
         self.context = Context(topology, self.source, state, self.time, on_error)
+        self.context.is_serial = is_serial
+        self.context.table_ends = deployment.table_ends if deployment else {}
         self.context.skips = deployment.skips if deployment else ()
         self.context.placement = Placement(*unpack(state.get(self.placement_key) or pack([])))
         self.rebuild = self.context.rebuild
@@ -369,8 +374,7 @@ class Task:
         await self.release(at_once=True)
         for step in self._steps.values():
             await step.finish(self.context.watermark - step.delay)
-            if closes_windows:
-                await step.close()
+            await (step.close() if closes_windows else step.pause())
 
     def _bound(self, now_ms: int, stored_ms: int) -> None:
         if self.time.bound(now_ms, stored_ms):
@@ -446,7 +450,9 @@ class Task:
             return max(0, records - records // LOGGED_PER_RECORD - output.results)
         if not self._counts_states:
             return 0
-        return max(0, records - output.states - output.results - len(output.dead))
+        return max(
+            0, records - output.states - output.results - len(output.dead) - len(output.late)
+        )
 
     @property
     def has_more_to_do(self) -> bool:
@@ -463,7 +469,13 @@ class Task:
         """Whether there is anything to take or to save."""
         output = self.context.output
         ends = self.repartitions
-        return bool(output.sent or output.dead or self.state.changes or ends.new_marks(ends.steps))
+        return bool(
+            output.sent
+            or output.dead
+            or output.late
+            or self.state.changes
+            or ends.new_marks(ends.steps)
+        )
 
     def save(self) -> dict[bytes, bytes | None]:
         """Write all state to the store, and return the changes since the last `save`. Values that

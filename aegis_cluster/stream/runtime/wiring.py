@@ -114,7 +114,9 @@ class StepBuilder:
             self.view_set = self.view_set or ViewSet(context)
             return self.view_set.step_for(node, earlier)
         is_end = isinstance(node.spec, spec.Repartition)
-        if is_end and context.topology.repartition_topic(node) in self._ordered:
+        # The own marks of a stream that joins itself must not overtake its other input.
+        is_join = len(node.inputs) > 1 and not context.topology.carries_rows(node)
+        if is_end and (is_join or context.topology.repartition_topic(node) in self._ordered):
             return stateless.SendInOrderStep(node, context)
         return STEPS[type(node.spec)](node, context)
 

@@ -171,12 +171,14 @@ class StreamWorker(BackgroundActivity):
         self._member.stop()
         await self.wait()
 
-    async def finish(self, *, close_windows: bool = True) -> Totals:
-        """Process what the sources have now, close all open windows, fire all pending timers, and
-        stop. Every worker of the application has to do this. Raises the errors of `wait`.
+    async def finish(self, *, close_windows: bool = False) -> Totals:
+        """Process what the sources have now, and stop. Every worker of the application has to do
+        this. Raises the errors of `wait`.
 
-        close_windows=False: windows and timers that event time has not reached stay in the state,
-            and the next run continues them.
+        Windows, joins and timers that event time has not reached stay open for the next run, and a
+        `TableSink` gets the results of such windows so far.
+
+        close_windows: the input is complete, so close them all. Later records for them are late.
         """
         self._end = self._end or EndOfInput(
             self._tasks, self._board, self._time, closes=close_windows
@@ -320,6 +322,11 @@ class StreamWorker(BackgroundActivity):
     def totals(self) -> Totals:
         """The numbers of records in all commits of this process, also after it has stopped."""
         return self._committer.notices.totals
+
+    @property
+    def left_open(self) -> int:
+        """The number of windows, timers and records of outer joins that `finish` has left open."""
+        return sum(self._end.left_open.values()) if self._end else 0
 
     # ---- for tests of applications
 

@@ -179,6 +179,24 @@ def _rows(
     return {key: (token, int(written)) for key, token, written in rows}
 
 
+def _plain(name: str) -> str:
+    return re.sub(r"[^\w./-]", "_", name)
+
+
+def has_written(application_id: str, sink: DatabaseSink) -> bool:
+    """Whether a sink's database has counted rows of an application. This blocks."""
+    prefix = _plain(f"{application_id}/")[:100]
+    connector = Connector(sink.connect)
+    with connector.connected():
+        try:
+            rows = connector.execute(f"SELECT task FROM {FENCES} WHERE written > 0")
+        except Exception as error:
+            if is_unavailable(error):
+                raise
+            return False  # there is no such table
+        return any(task.startswith(prefix) for (task,) in rows)
+
+
 class DatabaseSinks:
     """The `DatabaseSink`s of one worker.
 
@@ -305,9 +323,7 @@ class FencedWriter:
         self._sinks = sinks
         self._member = member
         self._source = source
-        self._task = bounded_name(
-            re.sub(r"[^\w./-]", "_", f"{sinks.application_id}/{source}"), bytes_max=190
-        )
+        self._task = bounded_name(_plain(f"{sinks.application_id}/{source}"), bytes_max=190)
         self.written = {name: count for name, count in written.items() if name in sinks.by_name}
         self.unchecked = {*self.written}
         self._token = ""

@@ -39,10 +39,8 @@ def sinks_with_shared_keys(
                 node,
                 (
                     f"Different results of {' and '.join(dict.fromkeys(names))} have the same key,"
-                    f" and"
-                    f" {sink} would keep only the last one. Give each its own key with key_by(),"
-                    f" or call"
-                    " to_table() before the sink if the last one is meant."
+                    f" and {sink} would keep only the last one. Give each its own key with"
+                    " key_by(), or call to_table() before the sink if the last one is meant."
                 ),
             )
 

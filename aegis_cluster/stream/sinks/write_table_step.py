@@ -16,8 +16,7 @@ from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS, check_name, key_columns, row_of
-from aegis_cluster.stream.stores.state import key_bytes, sortable_bytes
-from aegis_cluster.stream.tables.base import entries
+from aegis_cluster.stream.stores.state import entries, key_bytes, sortable_bytes
 from aegis_cluster.stream.tables.shapes import COMPUTED_KEY, Shapes
 from aegis_cluster.wire.values import pack, pack_record, plain_key, unpack
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import Any, Final
@@ -17,6 +18,7 @@ from aegis_cluster.stream.stores.state import (
     NO_TIME,
     TIME_BYTES,
     TaskState,
+    entries,
     prefix_end,
     sortable_bytes,
     time_of,
@@ -112,6 +114,11 @@ class DueTimeIndex:
             later = range(self._far, NEVER)
             last = max(last, self._far + bisect_left(later, True, key=is_past_all) - 1)
         return self.next_due, last
+
+    def stored(self) -> Iterator[tuple[int, bytes, Any]]:
+        """Yield all values as `take_until` would, and leave them. They have to be flushed."""
+        for name, data in entries(self._state, self._prefix):
+            yield time_of(name[:TIME_BYTES]), name[TIME_BYTES:], unpack(data)
 
     def at(self, due: int) -> Due:
         """Return the entry for a due time, for changes to its `fresh` values."""

@@ -18,8 +18,9 @@ from typing import Any, Final, Protocol
 from aegis_cluster.limits import (
     STREAM_CACHE_ENTRIES_MAX,
     STREAM_KEYS_REMEMBERED,
+    STREAM_PAGE_ROWS,
 )
-from aegis_cluster.wire.values import pack, pack_key, pack_record, unpack
+from aegis_cluster.wire.values import pack, pack_exactly, pack_key, pack_record, unpack
 
 TIME_BYTES: Final = 8
 _OFFSET: Final = 2**63
@@ -114,8 +115,9 @@ class TaskState:
     weight: the number of additional changes that large values count as.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, *, keeps_types: bool = True) -> None:
         self._store = store
+        self.pack_row = pack_exactly if keeps_types else pack_record
         self.numbers: Mapping[int, int] = {}
         self.changes: dict[bytes, bytes | None] = {}
         self.weight = 0
@@ -233,6 +235,19 @@ def page_of(state: TaskState, prefix: bytes, low: bytes, count: int) -> list[tup
     return [(key[len(prefix) :], value) for key, value in page]
 
 
+def entries(state: TaskState, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the rest of each key with a prefix, and its value, reading a page at a time."""
+    low = prefix
+    end = prefix_end(prefix)
+    size = len(prefix)
+    while True:
+        page = state.scan(low, end, STREAM_PAGE_ROWS)
+        yield from ((key[size:], value) for key, value in page)
+        if len(page) < STREAM_PAGE_ROWS:
+            return
+        low = page[-1][0] + b"\0"
+
+
 class StateCache:
     """Caches the values of one step with one tag. They stay packed, because users' functions may
     change values: each `get` returns a new copy.
@@ -242,7 +257,7 @@ class StateCache:
 
     def __init__(self, state: TaskState, node: int, tag: bytes, *, has_rows: bool = False) -> None:
         self._state = state
-        self._pack = pack_record if has_rows else pack
+        self._pack = state.pack_row if has_rows else pack
         self.prefix = state.prefix_of(node, tag)
         self._fresh: dict[bytes, bytes] = {}
         """Values that have changed since the last flush."""

@@ -9,7 +9,6 @@ During a rebuild, queries read the old results from `intact` steps, or from thei
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.user_functions import call, copy_result, result_as_bool
@@ -19,6 +18,7 @@ from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.common.ordering import canonical_key
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.stores.state import (
+    entries,
     key_bytes,
     key_order,
     page_of,
@@ -39,19 +39,6 @@ RESULTS_TAG: Final = b"t"
 """The tag of the entries that queries read. It comes after all others of a group."""
 _RESULT: Final = 2
 """Takes the place of an input's number for a result that has failed."""
-
-
-def entries(state: TaskState, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the rest of each key with a prefix, and its value, reading a page at a time."""
-    low = prefix
-    end = prefix_end(prefix)
-    size = len(prefix)
-    while True:
-        page = state.scan(low, end, STREAM_PAGE_ROWS)
-        yield from ((key[size:], value) for key, value in page)
-        if len(page) < STREAM_PAGE_ROWS:
-            return
-        low = page[-1][0] + b"\0"
 
 
 def has_entries(state: TaskState, prefix: bytes) -> bool:

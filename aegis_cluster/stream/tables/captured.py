@@ -17,8 +17,8 @@ from aegis_cluster.errors import ProcessingFailed, SourceError, UnsupportedPaylo
 from aegis_cluster.schemas.key_changes import is_key_change
 from aegis_cluster.stream.common.declared import text_types, with_types
 from aegis_cluster.stream.common.ordering import canonical_key
-from aegis_cluster.stream.stores.state import NEVER, key_bytes, split_key
-from aegis_cluster.stream.tables.base import QueriedStep, entries, has_entries
+from aegis_cluster.stream.stores.state import NEVER, entries, key_bytes, split_key
+from aegis_cluster.stream.tables.base import QueriedStep, has_entries
 from aegis_cluster.stream.tables.consistency import is_among
 from aegis_cluster.wire.types import UNCHANGED, Unchanged
 from aegis_cluster.wire.values import pack, pack_record, pack_rows, unpack

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.stream.aggregates import Together
 from aegis_cluster.stream.operators.guarded_aggregates import with_copied_values
-from aegis_cluster.stream.stores.state import key_bytes, split_key
+from aegis_cluster.stream.stores.state import entries, key_bytes, split_key
 from aegis_cluster.stream.tables.accumulators import accumulator_for
-from aegis_cluster.stream.tables.base import QueriedStep, entries
+from aegis_cluster.stream.tables.base import QueriedStep
 from aegis_cluster.wire.values import pack, pack_record, unpack
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 from aegis_cluster.client.user_functions import call, copy_result
 from aegis_cluster.limits import STREAM_PAGE_ROWS
 from aegis_cluster.stream.common.ordering import has_null
-from aegis_cluster.stream.stores.state import key_bytes, prefix_end, split_key
-from aegis_cluster.stream.tables.base import LiveStep, entries
+from aegis_cluster.stream.stores.state import entries, key_bytes, prefix_end, split_key
+from aegis_cluster.stream.tables.base import LiveStep
 from aegis_cluster.wire.values import pack_record, unpack
 
 if TYPE_CHECKING:

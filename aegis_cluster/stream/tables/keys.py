@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.user_functions import call_sync, is_async, keep_result
-from aegis_cluster.stream.common.message_keys import message_key
-from aegis_cluster.stream.common.ordering import canonical_key, has_null
+from aegis_cluster.stream.common.ordering import canonical_key
 from aegis_cluster.wire.models.kinds import field_getter
 
 if TYPE_CHECKING:
@@ -37,11 +36,6 @@ def columns_in(what: str, given: Any) -> tuple[str, ...]:
 
 def described(fields: Sequence[By]) -> str:
     return ", ".join(by if isinstance(by, str) else "a function" for by in fields)
-
-
-def as_message_key(key: Any) -> Any:
-    """Return a key as a topic has it, so that the foreign key 7 finds the message's key "7"."""
-    return None if has_null(key := canonical_key(key)) else message_key(key)
 
 
 def route_reader(

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aegis_cluster.errors import UnsupportedPayload
 from aegis_cluster.stream.common.message_keys import key_in_topic
 from aegis_cluster.stream.node_specs import Sink
-from aegis_cluster.stream.stores.state import key_bytes, split_key
-from aegis_cluster.stream.tables.base import LiveStep, entries, has_entries
+from aegis_cluster.stream.stores.state import entries, key_bytes, split_key
+from aegis_cluster.stream.tables.base import LiveStep, has_entries
 from aegis_cluster.stream.tables.rebuild import is_final
 from aegis_cluster.stream.topology import NodeOutput
 from aegis_cluster.wire.values import pack, pack_record, unpack

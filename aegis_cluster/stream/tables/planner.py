@@ -152,6 +152,13 @@ def loaded_first(topology: Topology) -> set[str]:
     }
 
 
+def table_topics(topology: Topology, node: Node) -> set[str]:
+    """Return the topics of a lookup's table that may have been filled after its records."""
+    if not isinstance(node.spec, spec.TableLookup) or node.spec.load_first:
+        return set()
+    return topics_before(topology, node.inputs[1]) - topics_before(topology, node.inputs[0])
+
+
 def with_feed_waits(topology: Topology, partitions: Mapping[str, int]) -> Topology:
     """Let changes wait for rows of their own feed. A connector appends to its partitions at the
     same time, so a row may be stored after a change that was committed later."""
@@ -170,7 +177,7 @@ def with_feed_waits(topology: Topology, partitions: Mapping[str, int]) -> Topolo
 
 
 def with_snapshot_steps(topology: Topology, stored: Collection[str]) -> Topology:
-    """Add the steps of `snapshots` before the aggregates and lookups of feeds.
+    """Add the steps of `snapshots` before the lookups of feeds, and the steps that count changes.
 
     stored: the names of the deployed steps. One that began without such a step goes on without it,
         as its other workers do.
@@ -196,7 +203,7 @@ def with_snapshot_steps(topology: Topology, stored: Collection[str]) -> Topology
             name = f"{node.spec.reader.topic}/{','.join(node.spec.reader.parts)}/keys"
             name = name.replace(":", "_")
             name += "+" * sum(other.name.startswith(name) for other in copy.nodes)
-            if is_wanted(name, _aggregates_of(topology, node)):
+            if is_wanted(name, _counting_steps(topology, node)):
                 # Rows that a snapshot repeats have to become updates.
                 copy.numbers[node.number] = copy.add(name, specs.SeenKeys(), port).node
     return copy.topology
@@ -207,8 +214,8 @@ def _is_stream_of_changes(node: Node) -> bool:
     return reader is not None and reader.is_feed and not reader.is_table
 
 
-def _aggregates_of(topology: Topology, source: Node) -> list[Node]:
-    kinds = spec.RunningAggregate, spec.WindowAggregate
+def _counting_steps(topology: Topology, source: Node) -> list[Node]:
+    kinds = spec.RunningAggregate, spec.WindowAggregate, spec.Process, spec.StreamJoin
     return [node for node in topology.behind([source]) if isinstance(node.spec, kinds)]
 
 

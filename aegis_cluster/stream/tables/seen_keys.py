@@ -6,15 +6,18 @@ import json
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.errors import SourceError
+from aegis_cluster.errors import Misuse, SourceError
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.stores.state import key_bytes, split_key
-from aegis_cluster.stream.tables.base import entries
+from aegis_cluster.stream.stores.state import entries, key_bytes, split_key
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.values import pack, unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.common.columns import Columns
+
+
+class RenamedTable(Misuse):
+    """The rows of a snapshot may have been counted under another name."""
 
 
 class SeenKeysStep(Step):
@@ -23,6 +26,8 @@ class SeenKeysStep(Step):
     Keys survive a truncate, since a connector also sends one before it reads a table again. A key
     has the names of its columns, so after a migration a row is also looked up by the former ones.
     """
+
+    _emptied: dict[bytes, bytes] | None = None
 
     async def process(self, batch: Columns, index: int) -> None:
         failed = set()
@@ -33,6 +38,11 @@ class SeenKeysStep(Step):
                     self._note(key, change, noted)
             except SourceError as error:
                 self.context.failed_at(self.node, batch, at, error)
+                failed.add(at)
+            except RenamedTable as error:  # so that one skip holds for all its rows
+                self.context.failed(
+                    self.node, batch.origins[at], error, row=(change["table"], change)
+                )
                 failed.add(at)
         if failed:
             batch = batch.chosen(at not in failed for at in range(len(batch)))
@@ -50,6 +60,7 @@ class SeenKeysStep(Step):
                 self._note_columns(name, self._stored_keys(table))
             noted.discard(name)
             state.put(table, pack(unpack(truncates) + 1))
+            self._emptied = None
         elif key is not None:
             if name not in noted and truncates != pack(0):
                 self._note_columns(name, [key])
@@ -59,10 +70,33 @@ class SeenKeysStep(Step):
             # A connector truncates a table whose key has changed.
             if old is None and change["is_snapshot"] and truncates != pack(0):
                 old = self._take_former(name, key, change)
+            if old is None and change["is_snapshot"]:
+                self._refuse_renamed(name, key, change)
             # A feed that was created again may also repeat the insert itself.
             if old is not None and (change["is_snapshot"] or old == new):
                 before = copy_value(change["after"]) if old == truncates else None
                 change.update(op="update", before=before)
+
+    def _refuse_renamed(self, name: bytes, key: str, change: dict[str, Any]) -> None:
+        """Raise `RenamedTable` if a table that was emptied since has had a row with this key. A
+        feed does not say whether a table was renamed, or dropped and followed by another."""
+        state = self.context.state
+        prefix = state.prefix_of(self.node.number, b"k")
+        if self._emptied is None:
+            names = (each for each, _ in entries(state, state.prefix_of(self.node.number, b"c")))
+            self._emptied = {each: state.get(prefix + each) or pack(0) for each in names}
+        for other, truncates in self._emptied.items():
+            if other != name and state.get(prefix + other + key_bytes(key)) not in (
+                None,
+                truncates,
+            ):
+                former = split_key(other)[0]
+                raise RenamedTable(
+                    f"{change['table']} has rows with the keys that {former} had before it was"
+                    " emptied. If it is that table under a new name, they have been counted, so"
+                    " skip"
+                    " them. Otherwise read it with a source of its own"
+                )
 
     def _stored_keys(self, table: bytes) -> Iterator[str]:
         return (split_key(rest)[0] for rest, _ in entries(self.context.state, table) if rest)

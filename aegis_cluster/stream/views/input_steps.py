@@ -23,8 +23,8 @@ from aegis_cluster.limits import KIB, STREAM_PAGE_ROWS
 from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.common.ordering import canonical_key
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.stores.state import key_bytes, key_order, split_key
-from aegis_cluster.stream.tables.base import RESULTS_TAG, entries
+from aegis_cluster.stream.stores.state import entries, key_bytes, key_order, split_key
+from aegis_cluster.stream.tables.base import RESULTS_TAG
 from aegis_cluster.stream.tables.captured import CapturedStep, TableReadPlan
 from aegis_cluster.stream.tables.consistency import is_among
 from aegis_cluster.stream.tables.logged import LOG_ONLY, needs_only_log

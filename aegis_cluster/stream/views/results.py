@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.stream.common.ordering import canonical_key
 from aegis_cluster.stream.stores.changelog import record_key
-from aegis_cluster.stream.stores.state import key_bytes, split_key
-from aegis_cluster.stream.tables.base import QueriedStep, entries
+from aegis_cluster.stream.stores.state import entries, key_bytes, split_key
+from aegis_cluster.stream.tables.base import QueriedStep
 from aegis_cluster.stream.views.failures import ViewError
 from aegis_cluster.wire.values import pack, pack_record, unpack
 from aegis_cluster.wire.view_topics import HEADER

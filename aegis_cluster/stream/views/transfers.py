@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from aegis_cluster.limits import KIB
-from aegis_cluster.stream.stores.state import split_key
-from aegis_cluster.stream.tables.base import LiveStep, entries
+from aegis_cluster.stream.stores.state import entries, split_key
+from aegis_cluster.stream.tables.base import LiveStep
 from aegis_cluster.stream.tables.output import SENT_ROWS
 from aegis_cluster.stream.topology import NodeOutput
 from aegis_cluster.stream.views import changes

@@ -132,7 +132,8 @@ class CommitOffsets(GroupRequest[EmptyReply]):
 
     number: rises with each commit of a session.
     producer_id, producer_epoch: the offsets are committed together with this producer's
-        transaction.
+        transaction. They are None only to make room for a note.
+    note: is stored with each position, and replaces its earlier note; see `versions.COMMIT_NOTES`.
     """
 
     api = Api.GROUP_COMMIT
@@ -142,8 +143,9 @@ class CommitOffsets(GroupRequest[EmptyReply]):
     epoch: Number
     number: Number
     positions: Annotated[tuple[PartitionOffset, ...], Meta(max_length=GROUP_COMMIT_POSITIONS_MAX)]
-    producer_id: Number | UnsetType = UNSET
-    producer_epoch: ProducerEpoch | UnsetType = UNSET
+    producer_id: Number | UnsetType | None = UNSET
+    producer_epoch: ProducerEpoch | UnsetType | None = UNSET
+    note: Text | UnsetType = UNSET
 
 
 class BriefPosition(PartitionItem):
@@ -160,7 +162,8 @@ class BriefPosition(PartitionItem):
 class GroupPosition(BriefPosition):
     """A position with the details that a coordinator sends only if they are asked for.
 
-    leader_epoch, note: the leader epoch and metadata of a Kafka client's commit.
+    leader_epoch: that of a Kafka client's commit.
+    note: the text that was committed with it, which Kafka calls metadata.
     is_pending: a transaction may still change it.
     is_reset: it was committed by no member.
     """

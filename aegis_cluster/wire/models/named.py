@@ -8,7 +8,8 @@ equal is refused.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from enum import Enum
 from functools import cached_property, reduce
 from typing import Any, Final, NamedTuple
 
@@ -40,6 +41,9 @@ class Rest(NamedTuple):
     unset: list[str]
 
 
+_CLASSES: Final[dict[str, type]] = {}
+
+
 def encode_named(value: Any) -> tuple[bytes, list[Rest]]:
     """Encode a model with its class name. Raises `UnsupportedPayload`."""
     kind = value.__class__
@@ -62,7 +66,37 @@ def encode_named(value: Any) -> tuple[bytes, list[Rest]]:
             why = difference.sentence(kind.__name__)
             raise UnsupportedPayload(f"A processor cannot keep this value: {why}")
         generic[str(field)] = getattr(value, str(field))
+    # These are equal in JSON, so they are stored beside it, or refused.
+    again = items_of(decoded)
+    generic |= {
+        name: item for name, item in items_of(value).items() if _loses_type(item, again[name])
+    }
     return name.encode() + b"\n" + data, list(_rests(value, decoded, [], generic))
+
+
+def _loses_type(value: Any, again: Any) -> bool:
+    if is_simple(value):
+        return False
+    if isinstance(value, dict | Enum) and type(value) is not type(again):
+        return True
+    if not (isinstance(value, dict | list | tuple) or is_model(type(value))):
+        return False
+    others = items_of(again)
+    return any(_loses_type(item, others.get(key)) for key, item in items_of(value).items())
+
+
+def name_of_class(kind: type) -> str:
+    """Return the name by which `class_named` finds a class."""
+    name = f"{kind.__module__}:{kind.__qualname__}"
+    _CLASSES[name] = kind
+    return name
+
+
+def class_named(name: str, is_meant: Callable[[Any], bool]) -> Any:
+    """Raises `CorruptRecord`."""
+    if name not in _CLASSES:
+        _CLASSES[name] = _class_named(name, is_meant)
+    return _CLASSES[name]
 
 
 def _rests(value: Any, decoded: Any, path: list[Any], generic: dict[str, Any]) -> Iterator[Rest]:
@@ -154,7 +188,7 @@ def decode_named(data: bytes) -> Any:
         ) from error
 
 
-def _class_named(name: str) -> type[Any]:
+def _class_named(name: str, is_meant: Callable[[Any], bool] = is_model) -> type[Any]:
     """The class may have moved, and a program's own module is `__main__` for some starts only."""
     module, _, path = name.partition(":")
     kind: Any = reduce(
@@ -162,14 +196,14 @@ def _class_named(name: str) -> type[Any]:
         path.split("."),
         sys.modules.get(module),
     )
-    if is_model(kind):
+    if is_meant(kind):
         return kind  # type: ignore[no-any-return]  # a class, as checked
     alike = {
-        kind.__module__: kind for kind in _classes() if kind.__qualname__ == path and is_model(kind)
+        kind.__module__: kind for kind in _classes() if kind.__qualname__ == path and is_meant(kind)
     }
     if module not in alike and len(alike) != 1:
         raise CorruptRecord(
-            f"it has a model of the class {name!r:.200}, and this program has"
+            f"it has a value of the class {name!r:.200}, and this program has"
             f" {'several classes' if alike else 'no class'} of that name. Import it from there."
         )
     return alike.get(module) or alike.popitem()[1]

@@ -183,7 +183,7 @@ def test_a_sum_is_converted_to_cents():
         code = fragment("reference/streams", "convert=")
         execute(code, orders=new.source("orders"), Sum=Sum)
         await engine.publish("orders", {"euros": 10}, key="ann")
-        await (await old.start()).finish()
+        await (await old.start()).finish(close_windows=True)
         async with await new.start() as running:
             assert await running.query("ann") == {"totals": 1000}
 
@@ -307,7 +307,7 @@ def test_all_writers_reach_postgres(server, tmp_path):
         ):
             await until_filled(url, "users", "items", "public.items")
         async with await processor.start(engine) as running:
-            await running.finish()
+            await running.finish(close_windows=True)
         await until_filled(url, "orders", "counts", "revenue", "typed.revenue", "plain.revenue")
 
     Embedded(tmp_path / "data").run_with_engine(work)
