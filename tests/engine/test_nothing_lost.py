@@ -214,10 +214,13 @@ class Queue(Line):
         await super().deploy(engine)
         self.exists = True
 
-    def part(self):
+    def part(self, engine):
+        Queue.current = self
+
         async def work(job):
-            self.handle(job.payload)
-            return job.payload
+            """As in the guide, it has no state but its engine."""
+            assert engine is not None
+            Queue.current.handle(job.payload)
 
         return work
 
@@ -225,13 +228,15 @@ class Queue(Line):
     async def running(self, engine):
         if self.kind == "worker":
             async with Background(
-                engine, Worker(self.topic, self.name, self.part(), **self.options)
+                engine, Worker(self.topic, self.name, self.part(engine), **self.options)
             ):
                 yield
             return
         async with self.queue(engine) as queue, asyncio.TaskGroup() as group:
             stopping = asyncio.Event()
-            working = queue.run(self.part()) if self.kind == "run" else self.loop(queue, stopping)
+            working = (
+                queue.run(self.part(engine)) if self.kind == "run" else self.loop(queue, stopping)
+            )
             group.create_task(working)
             yield
             stopping.set()
@@ -315,7 +320,7 @@ class Tasks(Queue):
 
         return tasks, work
 
-    def part(self):
+    def part(self, _engine):
         async def work(job):
             self.handle(job.payload["number"])
             return job.payload["number"]

@@ -98,11 +98,17 @@ async def cancelled_offsets(
 
 
 def is_plain_function(handler: object) -> bool:
-    """Whether a handler is a named function that has no values of its own."""
+    """Whether a handler is a named function that has no values of its own, except an engine."""
     if not isinstance(handler, FunctionType) or handler.__name__ == "<lambda>":
         return False
     inner = inspect.unwrap(handler)  # a decorator's wrapper always has a closure
-    return isinstance(inner, FunctionType) and not (inner.__closure__ or inner.__defaults__)
+    if not isinstance(inner, FunctionType) or inner.__defaults__:
+        return False
+    try:
+        kinds = [type(cell.cell_contents) for cell in inner.__closure__ or ()]
+    except ValueError:  # a variable that has no value yet
+        return False
+    return all(kind.__name__ == "StreamingEngine" for kind in kinds)  # also the blocking one
 
 
 def name_of_handler(handler: object) -> str:
