@@ -16,7 +16,7 @@ from inspect import isfunction
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
-from aegis_cluster.basics.fingerprints import legacy
+from aegis_cluster.basics.fingerprints import upgrades
 from aegis_cluster.basics.fingerprints.members import generated_fields, is_generated
 from aegis_cluster.basics.fingerprints.upgrades import fingerprint_07, renewed
 from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint, methods_of
@@ -54,7 +54,7 @@ class SnapshotInputs:
     @cached_property
     def legacy_digest(self) -> str:
         try:
-            return legacy.snapshot_digest(self._inputs)
+            return upgrades.snapshot_digest(self._inputs)
         except Exception:  # noqa: BLE001 - from a proxy, with which release 0.5 stores no snapshot
             return ""
 

@@ -6,7 +6,7 @@ from decimal import Decimal
 
 import pytest
 
-from aegis_cluster.basics.fingerprints import legacy
+from aegis_cluster.basics.fingerprints import upgrades
 from aegis_cluster.errors import Forbidden
 from aegis_cluster.event import AggregateRoot, Event, EventStore
 from aegis_cluster.event.fingerprint import SnapshotInputs
@@ -65,7 +65,7 @@ def test_a_new_snapshot_has_the_digest_that_release_0_5_compares(store_run):
         (event,) = [
             each async for each in store.settings_events("a", None, store.engine.deadline(None))
         ]
-        assert event.data["made_from"] == legacy.snapshot_digest([["cents"], store.upcasters])
+        assert event.data["made_from"] == upgrades.snapshot_digest([["cents"], store.upcasters])
 
     store_run(work)
 

@@ -6,5 +6,5 @@
 - `syntax`: describes the rest, in the same way for all versions of Python.
 - `bytecode`: describes a function that has no source.
 - `members`: looks into objects, classes and modules without running their code.
-- `upgrades`, `legacy`: the fingerprints that release 0.7, and releases up to 0.5, have stored.
+- `upgrades`: the fingerprints that earlier releases have stored.
 """

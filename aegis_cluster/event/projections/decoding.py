@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from aegis_cluster.basics.fingerprints import legacy
+from aegis_cluster.basics.fingerprints import upgrades
 from aegis_cluster.basics.fingerprints.upgrades import fingerprint_07
 from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint, methods_of
 from aegis_cluster.client.plans import short_id
@@ -60,7 +60,7 @@ class Decoding(msgspec.Struct, frozen=True):
         upcasters = {}
         fingerprints = {}
         for kind, upcaster in store.upcasters.items():
-            upcasters[kind] = legacy.projection_digest(upcaster)
+            upcasters[kind] = upgrades.projection_digest(upcaster)
             fingerprints[kind] = Fingerprints(
                 fingerprint(upcaster, FingerprintScope.OWN_CODE),
                 fingerprint(upcaster, FingerprintScope.APPLICATION),

@@ -34,7 +34,6 @@ from aegis_cluster.stream.admin.failures import is_at_failure
 from aegis_cluster.stream.admin.outdated_state import with_outdated_state
 from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.common.reading import last_batches, read_some, stored_offsets
-from aegis_cluster.stream.deployments.adoption import adopted
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.conversion import unconverted
 from aegis_cluster.stream.deployments.decisions import DeploymentStatus
@@ -65,6 +64,7 @@ from aegis_cluster.stream.deployments.sink_checks import (
 )
 from aegis_cluster.stream.deployments.table_losses import Gap, TableContents
 from aegis_cluster.stream.deployments.topology_checks import topology_refusals
+from aegis_cluster.stream.deployments.upgrades import adopted
 from aegis_cluster.stream.node_specs import Source, WriteRows, WriteTable
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
 from aegis_cluster.stream.runtime.repartition import WATERMARK_KIND, trace_of

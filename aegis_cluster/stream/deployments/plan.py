@@ -33,8 +33,8 @@ from aegis_cluster.stream.deployments.deployment import (
     version_of,
 )
 from aegis_cluster.stream.deployments.diff import Diff, diff
-from aegis_cluster.stream.deployments.fingerprint_upgrade import with_present_fingerprints
 from aegis_cluster.stream.deployments.stored_names import with_stored_names
+from aegis_cluster.stream.deployments.upgrades import with_present_fingerprints
 from aegis_cluster.stream.tables.logged import view_before
 from aegis_cluster.stream.tables.planner import table_topics
 from aegis_cluster.stream.tables.specs import is_live
