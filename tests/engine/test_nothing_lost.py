@@ -288,7 +288,7 @@ class Queue(Line):
         queue = self.queue(engine)
         await queue.purge()
         failed = [it.message for it in await queue.parked()]
-        failed += await queue.dead_letters() if self.options else []
+        failed += [it.message for it in await queue.dead_letters()] if self.options else []
         self.removed |= {*self.open} - {self.number_of(it.payload) for it in failed if it}
 
     async def judge(self, engine):
