@@ -296,6 +296,7 @@ def actions_offered(page, root):
     return set(filter(ACTIONS.match, offered))
 
 
+@pytest.mark.release
 def test_only_what_a_user_may_do_is_offered(page, site, jobs):
     expected = {"Publish", "Purge", "Pause", "Replay", "Retry this task", "Cancel this message"}
     assert actions_offered(page, site.url) > expected
