@@ -79,7 +79,7 @@ def test_the_records_of_a_processor_may_have_subclasses():
     app.source("in").map(Real).aggregate({"sum": Sum(), "max": Max()}).sink("numbers")
     driver = TopologyTestDriver(app)
     for number in range(len(VALUES)):
-        driver.pipe("in", number)
+        driver.pipe("in", number, key="k")
     driver.advance(60)
     assert [message.payload for message in driver.read("table")] == VALUES
     assert [(message.key, message.payload) for message in driver.read("lists")] == [

@@ -266,5 +266,6 @@ def test_changes_wait_for_the_snapshot_of_their_table_and_count_once(shop, is_li
         shop.refusal(app, "no common order", ConfigError)
         return
     assert shop.process(app)["sums"] == REVENUE
-    capture(shop, "INSERT INTO orders VALUES (30, 0, 1)", "ALTER TABLE orders ADD tax DEFAULT 2")
+    changed = "INSERT INTO orders VALUES (30, 0, 1)", "ALTER TABLE orders ADD tax DEFAULT 2"
+    capture(shop, *changed, partitions=partitions)
     assert shop.process(app)["sums"] == REVENUE | {"Chile": 101}
