@@ -71,6 +71,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.subscriber import Subscriber as Subscriber
     from aegis_cluster.client.subscriptions.hooks import add_job_hook as add_job_hook
     from aegis_cluster.client.subscriptions.hooks import remove_job_hook as remove_job_hook
+    from aegis_cluster.client.subscriptions.job_terms import PermanentError as PermanentError
     from aegis_cluster.client.subscriptions.persistent import LeasedMessage as LeasedMessage
     from aegis_cluster.client.subscriptions.persistent import ParkedMessage as ParkedMessage
     from aegis_cluster.client.subscriptions.persistent import PersistentConfig as PersistentConfig
@@ -152,6 +153,7 @@ _names, _find = lazy_imports(
         "client.subscriptions.hooks": "add_job_hook remove_job_hook",
         "client.subscriptions.persistent": "LeasedMessage ParkedMessage PersistentConfig"
         " PersistentSubscription Strategy SubscriptionDescription SubscriptionListing",
+        "client.subscriptions.job_terms": "PermanentError",
         "client.subscriptions.postponing": "Postpone",
         "client.subscriptions.replay": "DeadLetter",
         "client.tasks.status": "TaskAttempt TaskStatus",

@@ -229,7 +229,7 @@ class SignalTimeout(AegisError, TimeoutError):
 
 
 class WorkflowChanged(AegisError):
-    """The code of a workflow no longer fits its stored steps, so its run was stopped."""
+    """The code of a workflow no longer fits its stored steps, so its run is held."""
 
 
 class TaskNotFound(Refused):

@@ -143,6 +143,11 @@ EXACT_ROWS: Final = FormatFeature(
     "state and repartition topics of processors", "counters, default dicts and enumerations", 8
 )
 
+STAMPS: Final = FormatFeature(
+    "histories of workflows", "stamps, timers and cancellations", 8, is_passed_over=True
+)
+CONTINUATIONS: Final = FormatFeature("histories of workflows", "a continuation", 8)
+
 FORMAT_FEATURES: Final[tuple[FormatFeature, ...]] = tuple(
     value for value in list(globals().values()) if isinstance(value, FormatFeature)
 )

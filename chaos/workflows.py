@@ -1,7 +1,8 @@
 """Checkouts with durable steps under faults, which are checked against a record of their effects.
 
 Workers are killed, paused and replaced while they are paused, so that two run one workflow. Half of
-them have newer code, in which a step is renamed. An operator cancels, retries and purges.
+them have newer code, in which a step is renamed. Some runs continue with a new history. An operator
+cancels, retries and purges.
 """
 
 from __future__ import annotations
@@ -56,6 +57,8 @@ class Order:
     is_stored: bool = False
     is_signalled: bool = False
     may_be_cancelled: bool = False
+    is_refunded: bool = False
+    has_left: bool = False
 
 
 class Workflows(Workload):
@@ -93,11 +96,13 @@ class Workflows(Workload):
             step = tasks.current_step
             self._orders[number].charges.add(step.idempotency_key)
             await asyncio.sleep(self.rng.choice((0.005, 0.4)))
+            if self.rng.random() < 0.2:
+                raise ConnectionError
             charged_us = self.now_us
             await step.publish(RECEIPTS, [number, charged_us])
             return charged_us
 
-        @labels.task
+        @labels.workflow
         async def label(number: int, item: int) -> str:
             if number % 5 == 4 and item:
                 await labels.current_job.nack(retry=False, reason=OutOfPaper())
@@ -105,8 +110,28 @@ class Workflows(Workload):
                 await labels.current_job.wait_for("never")
             return f"{number}/{item}"
 
-        @tasks.task
-        async def checkout(number: int) -> list[str]:
+        async def refund(number: int) -> None:
+            self._orders[number].is_refunded = True
+
+        @tasks.workflow
+        async def checkout(number: int, street: str | None = None) -> list[str]:
+            job = tasks.current_job
+            try:
+                if street is None:
+                    await pay(number)
+                    street = await job.wait_for("address")
+                    if number % 2:
+                        job.continue_with(number, street)
+                city = await job.wait_for("address")
+                spawning = (job.spawn(f"label-{item}", label, number, item) for item in range(2))
+                return [street, city, *await job.join(await asyncio.gather(*spawning))]
+            except asyncio.CancelledError:
+                await job.step("refund", refund, number)
+                raise
+            finally:
+                self._orders[number].has_left = True
+
+        async def pay(number: int) -> None:
             job = tasks.current_job
             order = self._orders[number]
             if is_new:
@@ -117,9 +142,6 @@ class Workflows(Workload):
             order.charged_us = charged_us
             await job.sleep("cooling-off", SLEEP_S)
             order.woken_us = order.woken_us or self.now_us
-            parts = [await job.wait_for("address") for _ in range(2)]
-            spawning = (job.spawn(f"label-{item}", label, number, item) for item in range(2))
-            return [*parts, *await job.join(await asyncio.gather(*spawning))]
 
         async with Background(engine, *dict.fromkeys([tasks, labels])) as background:
             await background.wait()
@@ -211,6 +233,10 @@ class Workflows(Workload):
         slept_us = (order.woken_us - order.charged_us) * (1 + self.drift)
         if order.woken_us and len(order.seen) == 1 and slept_us < SLEEP_S * SECOND - 2 * MS:
             self.report_violation(f"the sleep of order {number} has ended early")
+        if status.state == "cancelled" and order.seen and not order.has_left:
+            self.report_violation(f"order {number} was cancelled without its clean-up")
+        if order.is_refunded and status.state != "cancelled":
+            self.report_violation(f"order {number} was refunded, and is {status.state}")
         error = status.error or ""
         is_possible = {
             "succeeded": status.result == ["street", "city", f"{number}/0", f"{number}/1"],

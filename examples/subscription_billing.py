@@ -31,7 +31,7 @@ def charge(customer: str, amount: Decimal) -> None:
     charges[tasks.current_step.idempotency_key] = amount
 
 
-@tasks.task
+@tasks.workflow
 def subscription(customer: str, price: Decimal, months: int) -> Decimal:
     job = tasks.current_blocking_job
     job.step("welcome", send_mail, customer, "your trial begins")

@@ -8,14 +8,14 @@ This is the saga of Temporal's tutorial "Build a trip booking application", as a
 import asyncio
 import tempfile
 
-from aegis_cluster import Background, StreamingEngine, TaskQueue
+from aegis_cluster import Background, PermanentError, StreamingEngine, TaskQueue
 
 tasks = TaskQueue("trips", concurrency=10)
 bookings: dict[str, str] = {}
 """Stands for the providers, which know a booking by its idempotency key."""
 
 
-class SoldOut(Exception):
+class SoldOut(PermanentError):
     pass
 
 
@@ -31,7 +31,7 @@ async def cancel(reference: str) -> None:
     bookings.pop(reference, None)
 
 
-@tasks.task
+@tasks.workflow
 async def book_trip(city: str) -> str:
     job = tasks.current_job
     booked = {}

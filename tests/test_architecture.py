@@ -275,6 +275,7 @@ ALLOWED_SYSTEM_NAMES = {
 # Only the owner of tasks makes them, and the simulator, which is an event loop.
 TASK_MAKERS = {"create_task", "ensure_future", "Task", "TaskGroup"}
 MAY_MAKE_TASKS = {
+    "aegis_cluster/client/workflows/event_loop.py",
     "aegis_cluster/basics/concurrency/tasks.py",
     "aegis_cluster/testing/simulator/event_loop.py",
     "aegis_cluster/testing/simulator/program.py",

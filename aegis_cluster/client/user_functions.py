@@ -17,7 +17,7 @@ from collections.abc import AsyncIterable, Callable, Sequence
 from contextvars import ContextVar
 from functools import cache, partial
 from itertools import starmap
-from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
+from types import AsyncGeneratorType, CoroutineType, FrameType, FunctionType, GeneratorType
 from typing import Any, Final, TypeAlias
 
 from aegis_cluster.errors import Misuse
@@ -224,6 +224,8 @@ def is_generator(function: object) -> bool:
 def _is_declared(function: object, check: Callable[[object], bool]) -> bool:
     while isinstance(function, partial):
         function = function.func
+    if type(function) is FunctionType:
+        return check(function)
     return check(function) or (callable(function) and check(type(function).__call__))
 
 

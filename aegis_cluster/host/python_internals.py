@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]
 import asyncio
-import gc
 import inspect
 import logging
 import opcode
@@ -17,12 +16,10 @@ import sys
 import threading
 import traceback
 import warnings
-from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import AsyncExitStack, _AsyncGeneratorContextManager, suppress
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from contextvars import Context
-from functools import partial
-from types import MethodType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from concurrent.futures import Executor
@@ -53,78 +50,6 @@ def unseen_error(task: asyncio.Task[Any]) -> BaseException | None:
 def must_cancel(task: asyncio.Task[Any]) -> bool:
     """Whether a task will get a cancellation when it next waits."""
     return getattr(task, "_must_cancel", False)
-
-
-def awaited_by(future: asyncio.Future[Any]) -> list[asyncio.Future[Any]] | None:
-    """Return the futures for which a task or a `gather` waits; none if it waits for a lock or a
-    queue, and None if for anything else, such as a timer or a socket."""
-    if not isinstance(future, asyncio.Task):
-        children = getattr(future, "_children", None)
-        return None if children is None else list(children)
-    waiter = getattr(future, "_fut_waiter", None)
-    if isinstance(waiter, asyncio.Task) or hasattr(waiter, "_children"):
-        return [waiter]  # type: ignore[list-item]
-    coroutine: Any = future.get_coro()
-    while hasattr(getattr(coroutine, "cr_await", None), "cr_frame"):
-        coroutine = coroutine.cr_await
-    if waiter is None or (frame := getattr(coroutine, "cr_frame", None)) is None:
-        return None
-    match _module(frame), frame.f_code.co_name:
-        case "asyncio.tasks", "_wait":
-            return list(frame.f_locals["fs"])
-        case "asyncio.tasks", "wait_for" if "fut" in frame.f_locals:
-            return [frame.f_locals["fut"]]
-        case "asyncio.taskgroups", _:
-            return list(frame.f_locals["self"]._tasks)  # noqa: SLF001
-        case "asyncio.locks" | "asyncio.queues", _:
-            return []
-    return None
-
-
-class ActiveTimeout(NamedTuple):
-    """A timeout of asyncio that has not fired.
-
-    owner: identifies it.
-    when: its end on the clock of the event loop.
-    """
-
-    owner: object
-    when: float
-    fire: Callable[[], object]
-
-
-def timeouts_in(task: asyncio.Task[Any]) -> list[ActiveTimeout]:
-    """Return the timeouts of `asyncio.timeout`, `wait_for` and `wait` within which a task waits,
-    the outermost first. The task must not be the current one."""
-    found: dict[object, ActiveTimeout] = {}
-    coroutine: Any = task.get_coro()
-    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        for limit in _timeouts_entered(gc.get_referents(coroutine)):
-            if limit._timeout_handler is not None:  # type: ignore[attr-defined]  # noqa: SLF001
-                found[limit] = ActiveTimeout(limit, limit.when() or 0, partial(limit.reschedule, 0))
-        if _module(frame) == "asyncio.tasks" and (handle := frame.f_locals.get("timeout_handle")):
-            waiter = frame.f_locals["waiter"]
-            if not waiter.done():
-                found[waiter] = ActiveTimeout(waiter, handle.when(), partial(_release, waiter))
-        coroutine = coroutine.cr_await
-    return list(found.values())
-
-
-def _timeouts_entered(values: Iterable[Any]) -> Iterator[asyncio.Timeout]:
-    """Find timeouts among the values of a frame, which has the `__aexit__` of each `async with`."""
-    for value in values:
-        manager: Any = value.__self__ if type(value) is MethodType else value
-        if issubclass(type(manager), asyncio.Timeout):
-            yield manager
-        elif issubclass(type(manager), AsyncExitStack):
-            yield from _timeouts_entered(leave for _, leave in manager._exit_callbacks)  # noqa: SLF001
-        elif type(manager) is _AsyncGeneratorContextManager:
-            yield from _timeouts_entered(gc.get_referents(manager.gen))
-
-
-def _release(waiter: asyncio.Future[None]) -> None:
-    if not waiter.done():
-        waiter.set_result(None)
 
 
 def can_run_nested(loop: asyncio.AbstractEventLoop) -> bool:
@@ -343,6 +268,12 @@ def drops_result(frame: FrameType | None) -> bool:
         return False
     names = (opcode.opname[number] for number in frame.f_code.co_code[frame.f_lasti + 2 :: 2])
     return next((name for name in names if name != "CACHE"), "") == "POP_TOP"
+
+
+def is_leaving_with_block(frame: FrameType) -> bool:
+    """Whether a frame is about to pass an exception to the `__exit__` of a `with` statement."""
+    following = frame.f_code.co_code[frame.f_lasti : frame.f_lasti + 4 : 2]
+    return opcode.opmap["WITH_EXCEPT_START"] in following
 
 
 def _instruction(frame: FrameType) -> str:

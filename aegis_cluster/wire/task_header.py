@@ -20,6 +20,8 @@ import msgspec
 from aegis_cluster.wire.payload import TASK_HEADER
 
 FUNCTION_HEADER: Final = "function"
+RUN_HEADER: Final = "aegis-run"
+"""Distinguishes the idempotency keys of a workflow from those of an earlier one with its ID."""
 PRIORITIES: Final = ("high", "normal", "low")
 HIGH, NORMAL, LOW = range(3)
 DELIVERIES_MAX: Final = 2**16 - 1

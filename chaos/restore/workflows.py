@@ -81,13 +81,13 @@ class Checkouts:
             await tasks.current_job.step(name, act, number, name)
             self.known.steps.add((number, name))
 
-        @labels.task
+        @labels.workflow
         async def label(number: int, item: int) -> int:
             await step(number, f"print-{item}")
             await labels.current_job.sleep("drying", 2 * item)
             return item
 
-        @tasks.task
+        @tasks.workflow
         async def checkout(number: int) -> list[Any]:
             job = tasks.current_job
             await step(number, "charge")

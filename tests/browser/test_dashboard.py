@@ -133,7 +133,7 @@ def test_a_task_is_found_by_its_id_and_cancelled(page, engine):
 def test_a_workflow_shows_its_timeline_and_gets_a_signal(page, engine):
     tasks = TaskQueue("approvals", engine=engine)
 
-    @tasks.task
+    @tasks.workflow
     def approve() -> int:
         job = tasks.current_blocking_job
         job.step(MARKUP, str, MARKUP)

@@ -4,12 +4,13 @@ import uuid
 
 import pytest
 
+from aegis_cluster.background.task_queue.workflow import Workflow
 from aegis_cluster.backup.restore.workflows import WorkflowRestore
-from aegis_cluster.broker.subscriptions.workflows.agenda import TimerClock
 from aegis_cluster.broker.subscriptions.workflows.machine import WorkflowMachine
-from aegis_cluster.client.workflows.execution import Execution
+from aegis_cluster.client.workflows import attempt
 from aegis_cluster.client.workflows.history import History
 from aegis_cluster.testing.report import Verdict
+from aegis_cluster.wire.messages.workflows import EntryKind
 from chaos.restore import workflows as restored
 from chaos.workflows import run_seed
 from tests.planted import assert_found, find, shared
@@ -21,19 +22,22 @@ run_restore = shared(restored.run_seed)
 
 
 def an_attempt_finds_no_stored_step(patch):
-    right = History.reach
-    patch.setattr(
-        History, "reach", lambda self, call, at: None if call.digest else right(self, call, at)
-    )
+    right = History._add
+
+    def add(self, entry, stored):
+        if entry.kind is EntryKind.TIMER:
+            right(self, entry, stored)
+
+    patch.setattr(History, "_add", add)
 
 
 def each_attempt_has_its_own_idempotency_key(patch):
-    patch.setattr(Execution, "_key", lambda *_: uuid.uuid4().hex)
+    patch.setattr(attempt, "key_of", lambda *_: uuid.uuid4().hex)
 
 
 def a_timer_ends_in_half_its_time(patch):
-    right = TimerClock.start
-    patch.setattr(TimerClock, "start", lambda self, for_ms: right(self, for_ms // 2))
+    right = Workflow._timed
+    patch.setattr(Workflow, "_timed", lambda self, call, s, what: right(self, call, s / 2, what))
 
 
 def a_signal_wakes_no_workflow(patch):
@@ -47,7 +51,12 @@ def a_cancelled_parent_only_releases_its_children(patch):
     )
 
 
+def a_cancellation_waits_for_no_cleanup(patch):
+    patch.setattr(WorkflowMachine, "_can_clean_up", lambda *_: False)
+
+
 MISTAKES = [
+    (a_cancellation_waits_for_no_cleanup, "children", "without its clean-up"),
     (each_attempt_has_its_own_idempotency_key, "steps", "several keys"),
     (an_attempt_finds_no_stored_step, "steps", "several results"),
     (a_timer_ends_in_half_its_time, "waits", "ended early"),

@@ -404,51 +404,6 @@ def test_a_function_or_a_slice_that_stops_early_is_no_exception():
     assert ends == [False, False]
 
 
-def test_the_futures_that_a_task_awaits_are_found():
-    async def in_group(inner):
-        async with asyncio.TaskGroup() as group:
-            inner.append(group.create_task(asyncio.Event().wait()))
-
-    async def gathering(task):
-        await asyncio.gather(task)
-
-    async def main():
-        inner = []
-        sleeper = asyncio.create_task(asyncio.sleep(3600))
-        waits = (asyncio.wait([sleeper]), in_group(inner), gathering(sleeper))
-        waiter, group, gatherer = map(asyncio.create_task, waits)
-        for _ in range(3):
-            await asyncio.sleep(0)
-        awaited_by = internals.awaited_by
-        assert (awaited_by(sleeper), awaited_by(inner[0])) == (None, [])
-        assert (awaited_by(waiter), awaited_by(group)) == ([sleeper], inner)
-        assert [awaited_by(future) for future in awaited_by(gatherer)] == [[sleeper]]
-
-    asyncio.run(main())
-
-
-def test_the_timeouts_of_a_waiting_task_are_found_and_fired():
-    async def waiting(never):
-        async with asyncio.timeout(300), asyncio.timeout(None), asyncio.timeout(200):
-            await asyncio.wait([never], timeout=100)
-            await never
-
-    async def main():
-        loop = asyncio.get_running_loop()
-        task = asyncio.create_task(waiting(loop.create_future()))
-        await asyncio.sleep(0)
-        found = internals.timeouts_in(task)
-        assert [round(timeout.when - found[-1].when, -2) for timeout in found] == [200, 100, 0]
-        found[2].fire()
-        await asyncio.sleep(0)
-        assert len(internals.timeouts_in(task)) == 2
-        found[1].fire()
-        with pytest.raises(TimeoutError):
-            await task
-
-    asyncio.run(main())
-
-
 def test_a_call_knows_whether_its_result_is_dropped():
     found = []
 
@@ -458,3 +413,26 @@ def test_a_call_knows_whether_its_result_is_dropped():
 
     call()
     assert call() == [True, False]
+
+
+def test_the_exit_of_a_with_statement_is_told_from_other_handlers():
+    def failing():
+        try:
+            with threading.Lock():
+                raise KeyError
+        except KeyError:
+            pass
+
+    def note(frame, event, _):
+        if event == "line":
+            lines.append(internals.is_leaving_with_block(frame))
+        return note
+
+    lines = []
+    earlier = sys.gettrace()
+    sys.settrace(note)
+    try:
+        failing()
+    finally:
+        sys.settrace(earlier)
+    assert lines == [False, False, False, True, False, False]

@@ -208,7 +208,7 @@ def test_a_viewer_sees_functions_and_the_metrics_count_their_attempts():
 def test_a_workflow_is_shown_and_gets_a_signal():
     tasks = TaskQueue("jobs")
 
-    @tasks.task
+    @tasks.workflow
     async def approve() -> int:
         return (await tasks.current_job.wait_for("answer"))["amount"]
 

@@ -28,6 +28,8 @@ def declare(folder: Path, *, is_provider_up: bool):
     """Return the queue, and its workflows by name."""
     tasks = TaskQueue("orders", concurrency=10)
 
+    workflow = getattr(tasks, "workflow", tasks.task)  # release 0.7 has no declaration for them
+
     def act(what: str) -> str:
         with (folder / "effects.jsonl").open("a") as file:
             print(json.dumps([what, tasks.current_step.idempotency_key]), file=file)
@@ -43,35 +45,35 @@ def declare(folder: Path, *, is_provider_up: bool):
     async def label(item: str) -> str:
         return f"label of {item}"
 
-    @tasks.task
+    @workflow
     async def sleeping() -> list[str]:
         job = tasks.current_job
         first = await job.step("reserve", act, "sleeping: reserve")
         await job.sleep("cooling-off", "1h")
         return [first, await job.step("ship", act, "sleeping: ship")]
 
-    @tasks.task
+    @workflow
     def blocking() -> list[str]:
         job = tasks.current_blocking_job
         first = job.step("reserve", act, "blocking: reserve")
         job.sleep("cooling-off", "1h")
         return [first, job.step("ship", act, "blocking: ship")]
 
-    @tasks.task
+    @workflow
     async def signalled() -> list[str]:
         job = tasks.current_job
         city = await job.wait_for("city", type=str)
         await job.step("note", act, "signalled: note")
         return [city, await job.wait_for("street", timeout="30d", type=str)]
 
-    @tasks.task
+    @workflow
     async def parent() -> list[str]:
         job = tasks.current_job
         lamp = await job.spawn("lamp", label, "lamp")
         desk = await job.spawn("desk", label.using(delay="1h"), "desk")
         return await job.join([lamp, desk])
 
-    @tasks.task
+    @workflow
     async def unanswered() -> str:
         job = tasks.current_job
         await job.step("ask", act, "unanswered: ask")
@@ -81,7 +83,7 @@ def declare(folder: Path, *, is_provider_up: bool):
         except TimeoutError:
             return await job.step("decline", act, "unanswered: decline")
 
-    @tasks.task
+    @workflow
     async def branches() -> list[str]:
         job = tasks.current_job
 
@@ -92,7 +94,7 @@ def declare(folder: Path, *, is_provider_up: bool):
 
         return list(await asyncio.gather(branch("ann", "1h"), branch("bob", "30m")))
 
-    @tasks.task
+    @workflow
     async def dunning() -> Decimal:
         job = tasks.current_job
         while True:
@@ -101,14 +103,14 @@ def declare(folder: Path, *, is_provider_up: bool):
             except Declined:
                 await job.sleep("pause", "1h")
 
-    @tasks.task(max_deliveries=1)
+    @workflow(max_deliveries=1)
     async def failed() -> Decimal:
         job = tasks.current_job
         await job.step("reserve", act, "failed: reserve")
         return await job.step("charge", charge, "failed: charge")
 
     workflows = sleeping, blocking, signalled, parent, unanswered, branches, dunning, failed
-    return tasks, {workflow.name.rpartition(".")[2]: workflow for workflow in workflows}
+    return tasks, {each.name.rpartition(".")[2]: each for each in workflows}
 
 
 def store(folder: Path) -> None:

@@ -272,7 +272,7 @@ def step(form, shape):
         return tasks.current_blocking_job.step("order", function, number)
 
     is_async = inspect.iscoroutinefunction(form.engine.enqueue)
-    tasks.task(workflow if is_async else blocking_workflow, name="run")
+    tasks.workflow(workflow if is_async else blocking_workflow, name="run")
     enqueue = partial(form.call, form.engine.enqueue, topic, headers={"function": "run"})
     handles = [enqueue({"number": number}) for number in NUMBERS]
     form.enter(form.Background(form.engine, tasks))

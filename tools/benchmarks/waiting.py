@@ -80,12 +80,17 @@ async def step(system: Ours, _seconds: float) -> AsyncIterator[Once]:
     callers: asyncio.Queue[asyncio.Future[None]] = asyncio.Queue()
     numbers = itertools.count()
 
-    @queue.task
+    served: list[asyncio.Future[None]] = []
+
+    async def serve(row: Any) -> Any:
+        served.append(await callers.get())
+        return await echo(row)
+
+    @queue.workflow
     async def workflow() -> None:
         for number in range(STEPS_PER_WORKFLOW):
-            caller = await callers.get()
-            await queue.current_job.step(f"step-{number}", echo, next(rows))
-            caller.set_result(None)
+            await queue.current_job.step(f"step-{number}", serve, next(rows))
+            served.pop().set_result(None)
 
     async def once() -> None:
         if next(numbers) % STEPS_PER_WORKFLOW == 0:

@@ -48,30 +48,34 @@ async def double(number: int) -> int:
     return 2 * number
 
 
-@tasks.task
+@tasks.workflow
 async def chain() -> int:
     job = tasks.current_job
     return sum([await job.step(f"step-{number}", double, number) for number in range(STEPS)])
 
 
-@tasks.task
+async def timed_publish(number: int) -> float:
+    engine = tasks.sending_engine()
+    begun = time.perf_counter()
+    await engine.publish("plain", number)
+    return time.perf_counter() - begun
+
+
+@tasks.workflow
 async def step_and_publish() -> tuple[float, float]:
     """Return the median seconds of a step and of a publish, which take turns."""
     job = tasks.current_job
-    engine = tasks.sending_engine()
     steps = []
     publishes = []
     for number in range(SINGLE_STEPS):
         begun = time.perf_counter()
         await job.step(f"step-{number}", double, number)
-        stepped = time.perf_counter()
-        await engine.publish("plain", number)
-        steps.append(stepped - begun)
-        publishes.append(time.perf_counter() - stepped)
+        steps.append(time.perf_counter() - begun)
+        publishes.append(await job.step(f"publish-{number}", timed_publish, number))
     return statistics.median(steps), statistics.median(publishes)
 
 
-@sleepers.task
+@sleepers.workflow
 async def sleeper() -> None:
     await sleepers.current_job.sleep("cooling-off", "14d")
 

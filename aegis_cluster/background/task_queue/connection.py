@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from aegis_cluster.client.portal import Blocking, async_object_of, portal_of
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import python_internals
+from aegis_cluster.host.sealed_loop import refuse_in_workflow
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -47,6 +48,7 @@ class TaskConnection(NamedTuple):
         """Run a coroutine on the engine's event loop."""
         if self._loop() is asyncio.get_running_loop():
             return await work()
+        refuse_in_workflow("enqueues a task, or asks for one,")
         return await asyncio.wrap_future(self._submit(work))
 
     def call_blocking(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -57,6 +59,7 @@ class TaskConnection(NamedTuple):
                 "A blocking call of a task was made on the engine's event loop, which would wait"
                 " for itself. In an async function, await enqueue() instead."
             )
+        refuse_in_workflow("enqueues a task, or asks for one,")
         future = self._submit(work)
         try:
             return future.result()

@@ -6,6 +6,7 @@ The sender is the engine or transaction that enqueues a call.
 from __future__ import annotations
 
 import functools
+import uuid
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack
 
@@ -19,6 +20,7 @@ from aegis_cluster.client.tasks.planned import PlannedTask
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import python_internals
 from aegis_cluster.wire.task_header import FUNCTION_HEADER as FUNCTION_HEADER
+from aegis_cluster.wire.task_header import RUN_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -57,12 +59,16 @@ class TaskFunction(Generic[P, Returned, Result]):
         signature: TaskSignature,
         options: dict[str, Any],
         sender: object = None,
+        *,
+        is_workflow: bool = False,
     ) -> None:
         functools.update_wrapper(self, signature.function, updated=())
         self.name = signature.name
         """Names the function in its messages."""
         self.signature = signature
         """Converts its arguments and results. It is for this package."""
+        self.is_workflow = is_workflow
+        """Whether `TaskQueue.workflow` has declared it."""
         self._queue = queue
         self._options = options
         self._sender = sender
@@ -99,7 +105,10 @@ class TaskFunction(Generic[P, Returned, Result]):
                 " transaction, insert outbox_task(…).row into its outbox."
             )
         sender = self._sender if sender is None else sender
-        return type(self)(self._queue, self.signature, self._options | options, sender)
+        all_options = self._options | options
+        return type(self)(
+            self._queue, self.signature, all_options, sender, is_workflow=self.is_workflow
+        )
 
     def enqueue(
         self, /, *args: P.args, **kwargs: P.kwargs
@@ -154,6 +163,11 @@ class TaskFunction(Generic[P, Returned, Result]):
         """The topic of its queue."""
         return self._queue.topic
 
+    @property
+    def key(self) -> str | bytes | None:
+        """The key of its calls. It is for this package."""
+        return self._options.get("key")
+
     def message_for(self, arguments: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
         """Return the payload and the options of a call. It is for this package."""
         call = self.signature.encode_arguments((), arguments)
@@ -169,6 +183,7 @@ class TaskFunction(Generic[P, Returned, Result]):
             )
         await self._queue.provide(session)
         options["id"] = options.get("id") or name
+        options["headers"][RUN_HEADER] = name
         return PlannedTask.of(self._queue.topic, call.payload, **options)
 
     def _message_options(self, call: EncodedCall) -> dict[str, Any]:
@@ -179,7 +194,10 @@ class TaskFunction(Generic[P, Returned, Result]):
     async def _send(self, sender: Any, call: EncodedCall) -> Task:
         topic = self._queue.topic
         await self._queue.provide(sender.session)
-        task: Task = await sender.enqueue(topic, call.payload, **self._message_options(call))
+        options = self._message_options(call)
+        if self.is_workflow:
+            options["headers"][RUN_HEADER] = uuid.uuid4().hex
+        task: Task = await sender.enqueue(topic, call.payload, **options)
         return task
 
 

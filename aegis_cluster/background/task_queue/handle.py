@@ -49,9 +49,9 @@ class TaskHandle(_Handle, Generic[R_co]):
         """See `Task.status`."""
         return await self._connection.call(partial(self._task.status, timeout=timeout))
 
-    async def cancel(self, *, timeout: Timeout = None) -> bool:
+    async def cancel(self, *, force: bool = False, timeout: Timeout = None) -> bool:
         """See `Task.cancel`."""
-        return await self._connection.call(partial(self._task.cancel, timeout=timeout))
+        return await self._connection.call(partial(self._task.cancel, force=force, timeout=timeout))
 
     async def retry(self, *, timeout: Timeout = None) -> bool:
         """See `Task.retry`."""
@@ -90,9 +90,10 @@ class BlockingTaskHandle(_Handle, Generic[R_co]):
         """See `Task.status`."""
         return self._connection.call_blocking(partial(self._task.status, timeout=timeout))
 
-    def cancel(self, *, timeout: Timeout = None) -> bool:
+    def cancel(self, *, force: bool = False, timeout: Timeout = None) -> bool:
         """See `Task.cancel`."""
-        return self._connection.call_blocking(partial(self._task.cancel, timeout=timeout))
+        cancel = partial(self._task.cancel, force=force, timeout=timeout)
+        return self._connection.call_blocking(cancel)
 
     def retry(self, *, timeout: Timeout = None) -> bool:
         """See `Task.retry`."""

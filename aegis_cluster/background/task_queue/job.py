@@ -3,33 +3,39 @@
 from __future__ import annotations
 
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self, TypeVar, cast, overload
 
-from aegis_cluster.background.task_queue.function import TaskFunction
-from aegis_cluster.background.task_queue.handle import BlockingTaskHandle, TaskHandle
-from aegis_cluster.background.task_queue.step_calls import (
-    describe_call,
-    former_names,
-    signature_of,
-)
-from aegis_cluster.basics import arguments
+from aegis_cluster.basics.options import parse_options
+from aegis_cluster.client.message import from_ms
 from aegis_cluster.client.subscriptions.persistent import LeasedMessage
+from aegis_cluster.client.tasks.options import TaskConfig
 from aegis_cluster.client.tasks.signals import checked_name
-from aegis_cluster.client.workflows.history import Call
 from aegis_cluster.client.workflows.outputs import CURRENT_STEP
 from aegis_cluster.errors import Misuse
-from aegis_cluster.wire.messages.workflows import EntryKind
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
     from datetime import datetime
 
+    from aegis_cluster.background.task_queue.function import TaskFunction
+    from aegis_cluster.background.task_queue.handle import BlockingTaskHandle, TaskHandle
+    from aegis_cluster.background.task_queue.steps import Retries
     from aegis_cluster.background.task_queue.workflow import Workflow
     from aegis_cluster.basics.quantities import Seconds
+    from aegis_cluster.client.workflows.calls import Call
 
     Renamed = str | Sequence[str] | None
 
 R = TypeVar("R")
+
+
+class Running(Protocol):
+    """The part of a `RunningTask` that its job uses."""
+
+    message: Any
+    workflow: Workflow | None
+
+    def refuse_durable_call(self) -> NoReturn: ...
 
 
 def _forwarded(name: str) -> Any:
@@ -37,15 +43,23 @@ def _forwarded(name: str) -> Any:
 
     @wraps(getattr(LeasedMessage, name))
     def method(self: _DurableCalls, /, *args: Any, **options: Any) -> Any:
-        return getattr(self._message, name)(*args, **options)
+        message, workflow = self._running.message, self._running.workflow
+        if workflow is None or not workflow.body.is_running:
+            return getattr(message, name)(*args, **options)
+        workflow.setting.request(partial(getattr(LeasedMessage, name), message, *args, **options))
+        return None if workflow.blocks else _done()
 
     return method
+
+
+async def _done() -> None:
+    """A workflow does not wait for the cluster, whose answer would come at no fixed point."""
 
 
 class _DurableCalls(LeasedMessage[Any]):
     """The implementation that `TaskJob` and `BlockingTaskJob` give their types."""
 
-    __slots__ = ("_message", "_workflow")
+    __slots__ = ("_retries", "_running")
 
     if not TYPE_CHECKING:
         ack = _forwarded("ack")
@@ -55,68 +69,107 @@ class _DurableCalls(LeasedMessage[Any]):
         extend = _forwarded("extend")
         progress = _forwarded("progress")
 
-    def __init__(self, message: LeasedMessage[Any], workflow: Workflow) -> None:
+    def __init__(self, running: Running, retries: Retries | None = None) -> None:
+        message = running.message
         super().__init__(message, message.lock, message.subscription)
-        self._message = message
-        self._workflow = workflow
+        self._running = running
+        self._retries = retries
 
     @property
     def is_suspending(self) -> bool:
-        """Whether the function is only left in order to go on later, so that a `finally` block
-        should not undo its work."""
-        attempt = self._workflow.attempt
-        return attempt is not None and attempt.is_released
+        """Whether the workflow is only left in order to go on later. Only libraries can see that,
+        since no code of the application runs then."""
+        workflow = self._running.workflow
+        return workflow is not None and workflow.body.is_halted
 
-    def _outside_of_steps(self) -> Workflow:
+    def using(
+        self, *, max_deliveries: int | None = None, retry_delay: Seconds | None = None
+    ) -> Self:
+        """Return the job with other retries for steps: `job.using(max_deliveries=3).step(…)`.
+
+        max_deliveries: the number of tries of each step.
+        retry_delay: the pause after the first failed try, which then doubles.
+        """
+        options = {"max_deliveries": max_deliveries, "retry_delay": retry_delay}
+        header = self._checked(lambda _: parse_options(TaskConfig, None, options).header(0))
+        usual = self._retries or self._workflow().setting.retries
+        retries = usual.replaced(header.max_deliveries, header.terms.retry_delay_ms)
+        return type(self)(self._running, retries)
+
+    def now(self) -> datetime:
+        """Return the time of the workflow's latest event, which is the same in every replay."""
+        replay = self._workflow().replay
+        replay.has_read_clock = True
+        return from_ms(replay.now_ms)
+
+    def changed(self, name: str) -> bool:
+        """Mark an edit that adds, removes or reorders durable calls: `if job.changed("fee"):`.
+
+        Returns False where a run has gone on under the older code, and True from there on.
+        """
+        return self._checked(lambda workflow: workflow.replay.changed(checked_name(name)))
+
+    def continue_with(self, /, *args: Any, **kwargs: Any) -> NoReturn:
+        """Begin the workflow again with these arguments and an empty history. The task keeps its ID
+        and its unreceived signals. This call does not return, and no `finally` block runs."""
+        self._checked(lambda workflow: workflow.continue_with(args, kwargs))
+        raise AssertionError
+
+    def _workflow(self) -> Workflow:
+        workflow = self._running.workflow or self._running.refuse_durable_call()
+        if workflow.body.is_running:
+            return workflow
         if (step := CURRENT_STEP.get()) is not None and not step.is_over:
             raise Misuse(
                 f"The step {step.name!r} makes a durable call, which would be skipped with it. Make"
                 " the call in the workflow itself, or spawn a child."
             )
-        return self._workflow
+        raise Misuse(
+            "Only the code of a running workflow can make durable calls, and no other thread. For"
+            " calls beside each other, make the workflow async, and use asyncio.gather."
+        )
+
+    def _checked(self, use: Callable[[Workflow], R]) -> R:
+        """A wrong call halts the run, or the workflow might take it for a failure of its work."""
+        workflow = self._workflow()
+        if workflow.body.is_halted:
+            raise GeneratorExit
+        try:
+            return use(workflow)
+        except Exception as error:  # noqa: BLE001 - the attempt raises it
+            workflow.body.stop(error)
+
+    def _call(self, describe: Callable[[Workflow], Call]) -> Any:
+        call = self._checked(describe)
+        workflow = self._workflow()
+        workflow.replay.number(call)
+        return workflow.body.wait(call)
 
     def _step(self, name: str, function: Any, args: Any, renamed_from: Renamed, kwargs: Any) -> Any:
-        workflow = self._outside_of_steps()
-        call = describe_call(EntryKind.STEP, name, renamed_from, function, args, kwargs)
-        plain = function.__wrapped__ if isinstance(function, TaskFunction) else function
-        run = workflow.step if workflow.is_on_loop else workflow.step_in_thread
-        return run(call, partial(plain, *args, **kwargs), signature_of(function))
+        given = name, function, (args, kwargs), renamed_from, self._retries
+        return self._call(lambda workflow: workflow.step(*given))
 
     def _sleep(self, name: str, duration: Seconds | datetime, renamed_from: Renamed) -> Any:
-        workflow = self._outside_of_steps()
-        call = Call(EntryKind.SLEEP, checked_name(name), former_names(renamed_from))
-        return workflow.run(workflow.sleep(call, workflow.milliseconds(duration, "duration")))
+        return self._call(lambda workflow: workflow.sleep(name, duration, renamed_from))
 
     def _wait_for(self, name: str, timeout: Seconds | datetime | None, kind: Any) -> Any:
-        workflow = self._outside_of_steps()
-        timeout_ms = None if timeout is None else workflow.milliseconds(timeout, "timeout")
-        return workflow.run(workflow.wait_for(checked_name(name), timeout_ms, kind))
+        return self._call(lambda workflow: workflow.wait_for(name, timeout, kind))
 
     def _spawn(
         self, name: str, function: Any, args: Any, renamed_from: Renamed, kwargs: Any
     ) -> Any:
-        workflow = self._outside_of_steps()
-        if not isinstance(function, TaskFunction):
-            raise Misuse(
-                f"The child {name!r} is {function!r:.60}; give a function with @tasks.task."
-            )
-        call = describe_call(EntryKind.SPAWN, name, renamed_from, function, args, kwargs)
-        given = function.signature.encode_arguments(args, kwargs)
-        handle = TaskHandle if workflow.is_on_loop else BlockingTaskHandle
-        return workflow.run(workflow.spawn(call, function, given, handle))
+        given = name, function, (args, kwargs), renamed_from
+        return self._call(lambda workflow: workflow.spawn(*given))
 
     def _join(self, children: Iterable[Any]) -> Any:
-        workflow = self._outside_of_steps()
-        handles = list(arguments.iterable(children, "children", "give a list, such as [child]"))
-        return workflow.run(workflow.join(handles))
+        return self._call(lambda workflow: workflow.join(children))
 
 
 class TaskJob(_DurableCalls):
-    """The `LeasedMessage` of a running task, from `TaskQueue.current_job`, with the calls that make
-    it a workflow. Each attempt starts from the top, and skips the calls that have a result.
+    """The `LeasedMessage` of a running task, from `TaskQueue.current_job`, with the durable
+    calls of a workflow. Each attempt starts from the top, and sees the stored events in order.
 
-    A name may be used again, as in a loop, but only with the same arguments. In a plain function
-    all calls block; `BlockingTaskJob` has their types.
+    In a plain function all calls block; `BlockingTaskJob` has their types.
     """
 
     __slots__ = ()
@@ -147,10 +200,9 @@ class TaskJob(_DurableCalls):
         """Call a function unless this step has a result, and store and return that, with the type
         that the function declares. A plain function runs in a thread.
 
-        renamed_from: its earlier names, the oldest last. `()` says that it is a new step, although
-            a stored one has made the same call.
+        renamed_from: its earlier names, the oldest last.
 
-        Raises what the function does. If the workflow goes on after that, the error is stored.
+        Raises the error of its last try, or a `PermanentError`.
         """
         return self._step(name, function, args, renamed_from, kwargs)
 
@@ -174,9 +226,9 @@ class TaskJob(_DurableCalls):
         """Wait without a worker for the next signal with this name, and return its value. Each
         signal is received once, in the order in which they were sent.
 
-        type: that of the value.
+        type: that of the value. A signal with another value is passed over.
 
-        Raises `SignalTimeout`, which is a `TimeoutError`, and `CorruptRecord` for another type.
+        Raises `SignalTimeout`, which is a `TimeoutError`.
         """
         return self._wait_for(name, timeout, type)
 

@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
-from contextvars import ContextVar
 from dataclasses import replace
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
 from aegis_cluster.background.task_queue.connection import default_engine
 from aegis_cluster.background.task_queue.decorators import hides_function
 from aegis_cluster.background.task_queue.function import AsyncTaskFunction, TaskFunction
 from aegis_cluster.background.task_queue.names import DeclaredName
-from aegis_cluster.background.task_queue.running import RunningTask
+from aegis_cluster.background.task_queue.running import CURRENT_TASK, RunningTask, not_a_workflow
 from aegis_cluster.background.task_queue.signature import TaskSignature
 from aegis_cluster.background.worker import Worker, WorkerOptions
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import parse_options
 from aegis_cluster.client.subscriptions.declining import Declined
 from aegis_cluster.client.subscriptions.descriptions import PersistentConfig
+from aegis_cluster.client.subscriptions.job_terms import RunConfig
 from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
 from aegis_cluster.client.subscriptions.providing import ensure_first_task_queue
 from aegis_cluster.client.tasks.calls import task_calls
@@ -34,15 +33,15 @@ if TYPE_CHECKING:
     from contextlib import AsyncExitStack
 
     from aegis_cluster.background.task_queue.job import BlockingTaskJob, TaskJob
+    from aegis_cluster.background.task_queue.steps import Retries
     from aegis_cluster.client.plans import Planner
     from aegis_cluster.client.session import Session
+    from aegis_cluster.client.workflows.history import History
     from aegis_cluster.client.workflows.outputs import Step
     from aegis_cluster.engine import StreamingEngine
 
 P = ParamSpec("P")
 R = TypeVar("R")
-
-_JOB: Final[ContextVar[RunningTask | None]] = ContextVar("task", default=None)
 
 
 class TaskDecorator(Protocol):
@@ -116,9 +115,33 @@ class TaskQueue(Worker[Any]):
         Raises `ConfigError`, and `Misuse` for a name that another function has, or for a parameter
         or result that cannot be stored.
         """
+        return self._declare(function, name, options, is_workflow=False)
+
+    @overload
+    def workflow(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> TaskFunction[P, Coroutine[Any, Any, R], R]: ...
+    @overload
+    def workflow(self, function: Callable[P, R], /) -> TaskFunction[P, R, R]: ...
+    @overload
+    def workflow(
+        self, /, *, name: str | None = None, **options: Unpack[TaskOptions]
+    ) -> TaskDecorator: ...
+    def workflow(self, function: Any = None, /, *, name: str | None = None, **options: Any) -> Any:
+        """Decorate a function as a task that makes the durable calls of `current_job`. An async
+        one runs on an event loop whose clock is its history, and does its I/O in steps.
+
+        Takes the arguments of `task`. `max_deliveries` and `retry_delay` apply to each step too,
+        which by default is tried for about half a day.
+        """
+        return self._declare(function, name, options, is_workflow=True)
+
+    def _declare(
+        self, function: Any, name: str | None, options: dict[str, Any], *, is_workflow: bool
+    ) -> Any:
         config = parse_options(TaskConfig, None, options)
         if function is None:
-            return partial(self.task, name=name, **options)
+            return partial(self._declare, name=name, options=options, is_workflow=is_workflow)
         if not (inspect.isfunction(function) or inspect.ismethod(function)) or is_generator(
             function
         ):
@@ -140,13 +163,13 @@ class TaskQueue(Worker[Any]):
         self.names[name] = declared
         self._function_options[name] = config.header(0)
         kind = AsyncTaskFunction if is_async(function) else TaskFunction
-        self._functions[name] = kind(self, signature, options)
+        self._functions[name] = kind(self, signature, options, is_workflow=is_workflow)
         return self._functions[name]
 
     @property
     def current_job(self) -> TaskJob:
         """The message of the task that calls this, with `task_id`, `delivery_count`, `progress`,
-        and durable calls such as `step` and `sleep`. Raises `Misuse` outside of a task."""
+        and in a workflow calls such as `step` and `sleep`. Raises `Misuse` outside of a task."""
         return _running_task().job
 
     @property
@@ -168,7 +191,7 @@ class TaskQueue(Worker[Any]):
         """Return the engine that enqueues now. It is for this package."""
         if self._engine is not None:
             return self._engine
-        running = _JOB.get()
+        running = CURRENT_TASK.get()
         for engine in [*([running.engine] if running else []), *reversed(self._running_on)]:
             home = engine.session.home
             if engine.session.is_open and home is not None and not home.is_inherited:
@@ -195,7 +218,7 @@ class TaskQueue(Worker[Any]):
 
         signatures = {name: function.signature for name, function in self._functions.items()}
         declared = replace(self._declared(), functions=self._signatures())
-        return [TaskQueuePlanner(declared, signatures, self._why_declined)]
+        return [TaskQueuePlanner(declared, signatures, self._why_declined, self._why_held)]
 
     @classmethod
     def check_together(cls, parts: Sequence[Self]) -> None:
@@ -269,35 +292,55 @@ class TaskQueue(Worker[Any]):
             bound = function.signature.decode_arguments(payload, job.headers)
         except CorruptRecord as error:
             raise Declined(str(error)) from None
-        running = RunningTask(engine, job, function.signature)
-        _JOB.set(running)
+        if function.is_workflow:
+            from aegis_cluster.background.task_queue.workflow_runs import WorkflowRun
+
+            return WorkflowRun(engine, function, job, bound, self._step_retries).start()
+        running = RunningTask(engine, job, function)
+        CURRENT_TASK.set(running)
         try:
             result = function(*bound.args, **bound.kwargs)
-        except BaseException as error:
-            if not running.has_durable_calls:
+        except Exception:
+            if running.refusal is None:
                 raise
-            return running.end(None, error)
-        if inspect.isawaitable(result):
-            return _finish(running, result)
-        return running.end(result, None)
+            result = None
+        return _finish(running, result) if inspect.isawaitable(result) else running.end(result)
+
+    @cached_property
+    def _step_retries(self) -> Retries:
+        from aegis_cluster.background.task_queue.steps import TRIES_DEFAULT, Retries
+
+        tries = self._of_queue.get("max_deliveries", TRIES_DEFAULT)
+        return Retries(tries or 0, RunConfig(**self._of_run).retries)
+
+    async def _why_held(self, engine: StreamingEngine, message: Any, history: History) -> str:
+        """Return why this code does not fit a run that has begun; "" if it does."""
+        from aegis_cluster.background.task_queue.workflow_runs import why_held
+
+        function = self._functions.get(function_in(message.headers) or "")
+        payload = _arguments_in(message)
+        if function is None or not isinstance(payload, dict) or self._why_declined(message):
+            return ""  # the plan says so of all tasks
+        if not function.is_workflow:
+            return not_a_workflow(function.name)
+        bound = function.signature.decode_arguments(payload, message.headers)
+        return await why_held(engine, function, message, bound, history)
 
 
 async def _finish(running: RunningTask, work: Awaitable[object]) -> object:
-    _JOB.set(running)
-    running.main = asyncio.current_task()
+    CURRENT_TASK.set(running)
     try:
         result = await work
-    except BaseException as error:
-        if not running.has_durable_calls or isinstance(error, GeneratorExit):
+    except Exception:
+        if running.refusal is None:
             raise
-        ended = running.end(None, error)
-    else:
-        ended = running.end(result, None)
+        result = None
+    ended = running.end(result)
     return await ended if inspect.isawaitable(ended) else ended
 
 
 def _running_task() -> RunningTask:
-    if (running := _JOB.get()) is None:
+    if (running := CURRENT_TASK.get()) is None:
         raise Misuse("current_job is known only within a task that a worker runs.")
     return running
 

@@ -16,7 +16,7 @@ from enum import Enum
 from functools import cached_property, lru_cache
 from inspect import BoundArguments, Signature
 from pathlib import PurePath
-from types import SimpleNamespace
+from types import NoneType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 
@@ -97,6 +97,15 @@ class _Fields:
                     field = path.exact[1:].replace("/", ".")
                     raise CorruptRecord(f"{self._model} does not know the field {field:.100}")
             model_fields.mark_unset(struct, encoded, unset)
+        return self._values_of(struct)
+
+    def decode_counting(self, name: str, stored: object) -> tuple[Any, int]:
+        """Decode one value, and count the fields of it that its type does not know."""
+        struct = self._model.convert(encoded := {name: stored})
+        ignored = model_fields.ignored_fields(struct, encoded) if self._has_models else ()
+        return self._values_of(struct)[name], len({path.pattern for path in ignored})
+
+    def _values_of(self, struct: Any) -> dict[str, Any]:
         values = msgspec.structs.asdict(struct)
         return values | {
             key: paths.restored(values[key], kind) for key, kind in self._with_paths.items()
@@ -184,6 +193,8 @@ class TaskSignature:
 
     def encode_result(self, result: object) -> object:
         """Check and convert a result. Raises `UnsupportedPayload`."""
+        if type(result) in self._results_as_they_are:
+            return result
         try:
             return self._result.encode({"result": result})["result"]
         except UnsupportedPayload:
@@ -192,6 +203,12 @@ class TaskSignature:
     def decode_result(self, stored: object) -> Any:
         """Undo `encode_result`. Raises `CorruptRecord`."""
         return self._result.decode({"result": stored})["result"]
+
+    def decode_stored_result(self, stored: object) -> tuple[Any, int]:
+        """Like `decode_result`, with the number of fields that the type does not know."""
+        if type(stored) in self._results_as_they_are:
+            return stored, 0
+        return self._result.decode_counting("result", stored)
 
     def _encode(self, bound: BoundArguments) -> EncodedCall:
         values = {}
@@ -238,6 +255,13 @@ class TaskSignature:
             raise Misuse(why)
         return _Fields(self.name, {"result": self._annotation("return")})
 
+    @cached_property
+    def _results_as_they_are(self) -> tuple[type, ...]:
+        """The types of results that need no conversion. Raises `Misuse`."""
+        self.check_result()
+        declared = self._annotation("return")
+        return tuple([kind for kind in (NoneType, bool, int) if declared in (kind, Any)])
+
     def _why_unstorable(self, name: str) -> str:
         is_result = name == "return"
         what = f"The {'result' if is_result else f'parameter {name}'} of the task {self.name}"
@@ -280,9 +304,10 @@ class TaskSignature:
         return typing.get_type_hints(holder, namespace, generics, include_extras=True)[name]
 
 
-def decode_as(kind: Any, stored: object) -> Any:
-    """Convert a decoded payload to a type. Raises `CorruptRecord`, and `Misuse` for the type."""
-    return _fields_of(kind).decode({"value": stored})["value"]
+def decode_as(kind: Any, stored: object) -> tuple[Any, int]:
+    """Convert a decoded payload to a type, and count the fields that this does not know. Raises
+    `CorruptRecord`, and `Misuse` for the type."""
+    return _fields_of(kind).decode_counting("value", stored)
 
 
 @lru_cache(maxsize=256)

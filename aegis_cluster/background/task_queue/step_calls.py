@@ -1,4 +1,4 @@
-"""Describes the call of a step's function: the type of its result, and digests that recognise it.
+"""Describes the call of a step's function: the type of its result, and a digest of its arguments.
 
 Arguments are not stored, so they may be any objects. One that is no data counts by its class.
 """
@@ -18,8 +18,8 @@ from aegis_cluster.background.task_queue.function import TaskFunction
 from aegis_cluster.background.task_queue.signature import TaskSignature
 from aegis_cluster.client.tasks.signals import checked_name
 from aegis_cluster.client.user_functions import is_generator
-from aegis_cluster.client.workflows.history import Call
 from aegis_cluster.errors import Misuse
+from aegis_cluster.wire.copies import SCALARS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -31,45 +31,50 @@ FORMER_NAMES_MAX: Final = 16
 _SIGNATURES: Final[dict[object, TaskSignature]] = {}
 
 
-def former_names(renamed_from: str | Sequence[str] | None) -> tuple[str, ...] | None:
+def former_names(renamed_from: str | Sequence[str] | None) -> tuple[str, ...]:
     """Check the argument `renamed_from`. Raises `Misuse`."""
     if renamed_from is None:
-        return None
+        return ()
     names = renamed_from if isinstance(renamed_from, list | tuple) else [renamed_from]
     if len(names) > FORMER_NAMES_MAX:
         raise Misuse(f"renamed_from has {len(names)} names; give at most {FORMER_NAMES_MAX}.")
     return tuple([checked_name(name, "renamed_from") for name in names])  # type: ignore[arg-type]
 
 
-def describe_call(
-    kind: EntryKind,
-    name: str,
-    renamed_from: str | Sequence[str] | None,
-    function: Callable[..., Any],
-    args: tuple[Any, ...],
-    kwargs: Mapping[str, Any],
-) -> Call:
-    """Check and describe a step or a spawn. Raises `Misuse`."""
-    checked_name(name)
-    if not callable(function) or is_generator(function):
-        if inspect.iscoroutine(function):
-            function.close()
-        raise Misuse(
-            f"The {kind} {name!r} has {function!r:.60} as its function. Give the function itself,"
-            f" and then its arguments: job.{kind}({name!r}, charge, order)."
-        )
-    while isinstance(function, partial):
-        args = (*function.args, *args)
-        kwargs = {**function.keywords, **kwargs}
-        function = function.func
-    if kwargs:
-        with suppress(TypeError, ValueError):  # the call will say what is wrong
-            bound = inspect.signature(_plain(function)).bind(*args, **kwargs)
-            args = bound.args
-            kwargs = bound.kwargs
-    arguments = _digest([*args, *sorted(kwargs.items())] if kwargs else args)
-    digest = _digest([*_identity_of(_plain(function)), arguments])
-    return Call(kind, name, former_names(renamed_from), arguments, digest)
+class Arguments:
+    """Those of a step or a spawn. Raises `Misuse` for a wrong name or function."""
+
+    def __init__(
+        self,
+        kind: EntryKind,
+        name: str,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+    ) -> None:
+        checked_name(name)
+        if not callable(function) or is_generator(function):
+            if inspect.iscoroutine(function):
+                function.close()
+            raise Misuse(
+                f"The {kind} {name!r} has {function!r:.60} as its function. Give the function"
+                f" itself, and then its arguments: job.{kind}({name!r}, charge, order)."
+            )
+        while isinstance(function, partial):
+            args = (*function.args, *args)
+            kwargs = {**function.keywords, **kwargs}
+            function = function.func
+        if kwargs:
+            with suppress(TypeError, ValueError):  # the call will say what is wrong
+                bound = inspect.signature(plain(function)).bind(*args, **kwargs)
+                args = bound.args
+                kwargs = bound.kwargs
+        self._values = [*args, *sorted(kwargs.items())] if kwargs else args
+        self.digest = _digest(self._values)
+
+    def have_changed(self) -> bool:
+        are_constant = SCALARS.issuperset(map(type, self._values))
+        return not are_constant and _digest(self._values) != self.digest
 
 
 def signature_of(function: Callable[..., Any]) -> TaskSignature:
@@ -97,23 +102,8 @@ def _untyped() -> Any:
     """Stands for a callable without annotations."""
 
 
-def _plain(function: Callable[..., Any]) -> Callable[..., Any]:
+def plain(function: Callable[..., Any]) -> Callable[..., Any]:
     return function.__wrapped__ if isinstance(function, TaskFunction) else function
-
-
-def _identity_of(function: Callable[..., Any]) -> list[object]:
-    """Return what stays the same if a function is moved or edited. For a lambda, that is what it
-    calls, and with what."""
-    name = getattr(function, "__name__", type(function).__name__)
-    if name != "<lambda>":
-        owner = getattr(function, "__self__", None)
-        return [name, type(owner).__name__ if inspect.ismethod(function) else ""]
-    code = function.__code__
-    values: list[object] = [*code.co_names, *code.co_freevars, *(function.__defaults__ or ())]
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # the variable is not set yet
-            values.append(cell.cell_contents)
-    return [*values, *code.co_consts]
 
 
 def _as_data(value: object) -> object:

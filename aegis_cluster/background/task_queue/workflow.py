@@ -1,219 +1,185 @@
-"""Runs the durable calls of a decorated function, with the types that its code declares."""
+"""Makes the durable calls of a workflow's code, with the types that it declares."""
 
 from __future__ import annotations
 
-import asyncio
-import concurrent.futures
-import inspect
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+import msgspec
 
 from aegis_cluster.background.task_queue.connection import TaskConnection
+from aegis_cluster.background.task_queue.function import TaskFunction
+from aegis_cluster.background.task_queue.handle import BlockingTaskHandle, TaskHandle
 from aegis_cluster.background.task_queue.signature import decode_as
+from aegis_cluster.background.task_queue.step_calls import (
+    Arguments,
+    former_names,
+    plain,
+    signature_of,
+)
+from aegis_cluster.background.task_queue.steps import SpawnWork, StepWork, decode_result
 from aegis_cluster.basics import arguments
-from aegis_cluster.client import user_functions
-from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.publish.delayed import DeliveryTime
-from aegis_cluster.client.subscriptions.handlers import Interrupted
 from aegis_cluster.client.tasks.planned import ExpectedTask
-from aegis_cluster.client.tasks.results import decode_value, encode_value
-from aegis_cluster.client.user_functions import is_async, keep_finished_result
-from aegis_cluster.client.workflows.attempt import Attempt
-from aegis_cluster.client.workflows.execution import Execution, RunningStep, id_of
-from aegis_cluster.client.workflows.history import Call
-from aegis_cluster.client.workflows.outputs import CURRENT_STEP, Step
-from aegis_cluster.errors import CorruptRecord, Misuse, WorkflowChanged
-from aegis_cluster.host import python_internals
+from aegis_cluster.client.tasks.results import decode_value
+from aegis_cluster.client.tasks.signals import checked_name
+from aegis_cluster.client.workflows.bodies import BlockingBody
+from aegis_cluster.client.workflows.calls import Call, Decoded
+from aegis_cluster.client.workflows.endings import Continued
+from aegis_cluster.client.workflows.failures import id_of
+from aegis_cluster.client.workflows.keys import stable_key
+from aegis_cluster.errors import Misuse
 from aegis_cluster.limits import WORKFLOW_WAIT_MS_MAX
 from aegis_cluster.wire.messages.workflows import EntryKind
+from aegis_cluster.wire.payload import encode_key
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
 
-    from aegis_cluster.background.task_queue.function import TaskFunction
-    from aegis_cluster.background.task_queue.signature import EncodedCall, TaskSignature
+    from aegis_cluster.background.task_queue.steps import Retries
     from aegis_cluster.basics.quantities import Seconds
-    from aegis_cluster.client.subscriptions.job import Job
+    from aegis_cluster.client.subscriptions.persistent import LeasedMessage
+    from aegis_cluster.client.workflows.bodies import Body
+    from aegis_cluster.client.workflows.replay import Replay
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.wire.messages.workflows import Address
 
+    Renamed = str | Sequence[str] | None
 
-R = TypeVar("R")
+
+class Child(NamedTuple):
+    address: Address
+    function: TaskFunction[..., Any, Any]
+
+
+class Setting(NamedTuple):
+    """What a run takes from its worker.
+
+    is_ordered: its queue is.
+    request: has a call of its message made, such as `progress`.
+    """
+
+    engine: StreamingEngine
+    function: TaskFunction[..., Any, Any]
+    message: LeasedMessage[Any]
+    retries: Retries
+    is_ordered: bool
+    request: Callable[[Callable[[], Awaitable[object]]], object]
 
 
 class Workflow:
-    """Converts the values of one attempt's durable calls, and runs the functions of its steps.
+    """Each method returns a `Call` for the body to wait for. It raises `Misuse` and the errors of
+    encoding."""
 
-    main: the task of the workflow's function; None if that blocks.
-    """
+    def __init__(self, setting: Setting, replay: Replay, body: Body) -> None:
+        self.setting = setting
+        self.replay = replay
+        self.body = body
+        self._session = setting.engine.session
+        self.blocks = isinstance(body, BlockingBody)
+        self._children: dict[str, Child] = {}
 
-    def __init__(self, engine: StreamingEngine, job: Job, main: asyncio.Task[Any] | None) -> None:
-        assert engine.session.home is not None
-        self.engine = engine
-        self.loop = engine.session.home.loop
-        self.main = main
-        self._job = job
-        self._execution: Execution | None = None
-        self._children: dict[str, tuple[Address, TaskSignature]] = {}
+    def step(
+        self,
+        name: str,
+        function: Callable[..., Any],
+        given: tuple[tuple[Any, ...], dict[str, Any]],
+        renamed_from: Renamed,
+        retries: Retries | None,
+    ) -> Call:
+        args, kwargs = given
+        passed = Arguments(EntryKind.STEP, name, function, args, kwargs)
+        signature = signature_of(function)
+        bound = partial(plain(function), *args, **kwargs)
+        retries = retries or self.setting.retries
+        work = StepWork(
+            self._session, name, bound, signature, passed.have_changed, retries, self.blocks
+        )
+        decode = partial(decode_result, signature)
+        former = former_names(renamed_from)
+        return Call(EntryKind.STEP, name, former, passed.digest, work=work, decode=decode)
 
-    @property
-    def attempt(self) -> Attempt | None:
-        """None until the first durable call."""
-        return None if self._execution is None else self._execution.attempt
+    def sleep(self, name: str, duration: Seconds | datetime, renamed_from: Renamed) -> Call:
+        call = Call(EntryKind.SLEEP, checked_name(name), former_names(renamed_from))
+        return self._timed(call, duration, "duration")
 
-    @property
-    def execution(self) -> Execution:
-        if self._execution is None:
-            job = self._job
-            if job.has_ended:
-                raise Misuse("The task has ended, so it can make no durable call.")
-            self._execution = Execution(Attempt(self.engine.session, job.message, job, self.main))
-        return self._execution
-
-    @property
-    def is_on_loop(self) -> bool:
-        return python_internals.running_loop() is self.loop
-
-    def run(self, work: Coroutine[Any, Any, R]) -> Any:
-        """Return a coroutine to code on the event loop, and its result to other code."""
-        if self.is_on_loop:
-            return work
-        try:
-            return asyncio.run_coroutine_threadsafe(work, self.loop).result()
-        except concurrent.futures.CancelledError:  # which `except Exception` would catch
-            raise Interrupted from None
-
-    # ---- steps
-
-    async def step(self, call: Call, function: Callable[[], Any], signature: TaskSignature) -> Any:
-        begun = await self._begin(call)
-        if not isinstance(begun, RunningStep):
-            return self._decode(call, signature, begun)
-        step = Step(self.engine.session, call.name, begun.idempotency_key, self.run)
-        token = CURRENT_STEP.set(step)
-        try:
-            if is_async(function):
-                result = await user_functions.call(keep_finished_result, function)
-            else:
-                result = await asyncio.to_thread(user_functions.begin, function)
-                result = keep_finished_result(await user_functions.resolve(result), function)
-        except BaseException as error:
-            self._fail(begun, step, error)
-            raise
-        finally:
-            CURRENT_STEP.reset(token)
-        return await self._end(begun, step, signature, result)
-
-    def step_in_thread(
-        self, call: Call, function: Callable[[], Any], signature: TaskSignature
-    ) -> Any:
-        """Run a step in the thread of a blocking workflow, which may have a database connection."""
-        begun = self.run(self._begin_or_decode(call, signature))
-        if not isinstance(begun, RunningStep):
-            return begun
-        step = Step(self.engine.session, call.name, begun.idempotency_key, self.run)
-        token = CURRENT_STEP.set(step)
-        try:
-            result = keep_finished_result(user_functions.begin(function), function)
-            if inspect.isawaitable(result):
-                result = self.run(user_functions.resolve(result))
-        except BaseException as error:
-            self.loop.call_soon_threadsafe(self._fail, begun, step, error)
-            raise
-        finally:
-            CURRENT_STEP.reset(token)
-        return self.run(self._end(begun, step, signature, result))
-
-    async def _begin(self, call: Call) -> bytes | RunningStep:
-        return await self.execution.begin_step(call)
-
-    async def _begin_or_decode(self, call: Call, signature: TaskSignature) -> Any:
-        begun = await self._begin(call)
-        return begun if isinstance(begun, RunningStep) else self._decode(call, signature, begun)
-
-    def _fail(self, begun: RunningStep, step: Step, error: BaseException) -> None:
-        step.is_over = True
-        step.mail.clear()
-        self.execution.fail_step(begun, error)
-
-    async def _end(
-        self, begun: RunningStep, step: Step, signature: TaskSignature, result: object
-    ) -> Any:
-        step.is_over = True
-        try:
-            data = encode_value(
-                signature.encode_result(result), f"result of the step {step.name!r}"
-            )
-            # The workflow gets what it would get in a later attempt.
-            result = signature.decode_result(decode_value(data))
-        except Exception as error:
-            # Its work is done, and must not be repeated.
-            self._fail(begun, step, self.execution.attempt.final(error))
-            raise
-        await self.execution.end_step(begun, data, step.mail)
-        return result
-
-    def _decode(self, call: Call, signature: TaskSignature, data: bytes) -> Any:
-        try:
-            return signature.decode_result(decode_value(data))
-        except CorruptRecord as error:
-            self.execution.attempt.stop(
-                WorkflowChanged(
-                    f"The stored result of the {call.kind} {call.name!r} does not fit the type that"
-                    f" its function returns now: {error}. Let that type accept it, and retry the"
-                    " task."
-                )
-            )
-
-    # ---- waits
-
-    async def sleep(self, call: Call, for_ms: int) -> None:
-        await self.execution.sleep(call, for_ms)
-
-    async def wait_for(self, name: str, timeout_ms: int | None, kind: Any) -> Any:
-        def decode(data: bytes) -> Any:
+    def wait_for(self, name: str, timeout: Seconds | datetime | None, kind: Any) -> Call:
+        def decode(data: bytes) -> Decoded:
             value = decode_value(data)
-            try:
-                return value if kind is Any else decode_as(kind, value)
-            except CorruptRecord as error:
-                raise CorruptRecord(
-                    f"The signal {name!r} has a value of another type: {error}. Send one that fits,"
-                    " or let the type accept this one, and retry the task."
-                ) from error
+            return Decoded(value) if kind is Any else Decoded(*decode_as(kind, value))
 
-        return await self.execution.wait_for(name, timeout_ms, decode)
+        call = Call(EntryKind.WAIT, checked_name(name), decode=decode)
+        return call if timeout is None else self._timed(call, timeout, "timeout")
 
-    def milliseconds(self, duration: Seconds | datetime, what: str) -> int:
-        """Convert a duration, or the time until a moment. Raises `Misuse`."""
+    def _timed(self, call: Call, duration: Seconds | datetime, what: str) -> Call:
         if isinstance(duration, datetime):
-            at_ms = DeliveryTime.of(None, duration).at_ms or 0
-            for_ms = max(0, at_ms - self.engine.session.virtual_time_ms(now_ms()))
+            call.until_ms = DeliveryTime.of(None, duration).at_ms or 0
+            for_ms = call.until_ms - self.replay.now_ms
         else:
             arguments.seconds(duration, what)
-            for_ms = DeliveryTime.of(duration, None).delay_ms
+            for_ms = call.for_ms = DeliveryTime.of(duration, None).delay_ms
         if for_ms > WORKFLOW_WAIT_MS_MAX:
             raise Misuse(f"{what} is {duration}; a workflow waits for five years at most.")
-        return for_ms
+        return call
 
-    # ---- children
+    def spawn(
+        self,
+        name: str,
+        function: object,
+        given: tuple[tuple[Any, ...], dict[str, Any]],
+        renamed_from: Renamed,
+    ) -> Call:
+        if not isinstance(function, TaskFunction):
+            raise Misuse(
+                f"The child {name!r} is {function!r:.60}; give a function with @tasks.task or"
+                " @tasks.workflow."
+            )
 
-    async def spawn(
-        self, call: Call, function: TaskFunction[..., Any, Any], given: EncodedCall, kind: type
-    ) -> Any:
-        session = self.engine.session
-        child = await self.execution.spawn(call, partial(function.plan_child, session, given))
-        self._children[id_of(child)] = (child, function.signature)
-        task = ExpectedTask(session, id_of(child))
-        return kind(TaskConnection(self.engine), task, function.signature)
+        def decode(address: Address) -> Decoded:
+            self._children[id_of(address)] = Child(address, function)
+            handle = BlockingTaskHandle if self.blocks else TaskHandle
+            task = ExpectedTask(self._session, id_of(address))
+            return Decoded(handle(TaskConnection(self.setting.engine), task, function.signature))
 
-    async def join(self, handles: Sequence[Any]) -> list[Any]:
+        digest = Arguments(EntryKind.SPAWN, name, function, *given).digest
+        encoded = function.signature.encode_arguments(*given)
+        work = SpawnWork(self._session, partial(function.plan_child, self._session, encoded))
+        former = former_names(renamed_from)
+        return Call(EntryKind.SPAWN, name, former, digest, work=work, decode=decode)
+
+    def join(self, handles: Iterable[Any]) -> Call:
+        listed = arguments.iterable(handles, "children", "give a list, such as [child]")
         try:
-            children = [self._children[handle.id] for handle in handles]
+            children = [self._children[handle.id] for handle in listed]
         except (AttributeError, KeyError):
             raise Misuse("join() takes a list of what spawn() has returned in this task.") from None
-        results = await self.execution.join([child for child, _ in children])
-        return [
-            self._decode(Call(EntryKind.SPAWN, id_of(child)), signature, result)
-            for (child, signature), result in zip(children, results, strict=True)
-        ]
+        if self.replay.is_live:
+            for child in children:
+                self._check_can_end(child)
+
+        def decode(results: list[bytes]) -> Decoded:
+            signatures = (child.function.signature for child in children)
+            decoded = list(map(decode_result, signatures, results))
+            return Decoded([each.value for each in decoded], sum(each.ignored for each in decoded))
+
+        addresses = tuple([child.address for child in children])
+        name = stable_key(*sorted(address.key for address in addresses))
+        return Call(EntryKind.JOIN, name, children=addresses, decode=decode)
+
+    def _check_can_end(self, child: Child) -> None:
+        message = self.setting.message
+        child_id = id_of(child.address)
+        if child_id == message.task_id:
+            raise Misuse(f"The task {child_id} joins itself. Give its child another id=.")
+        is_behind = self.setting.is_ordered and child.address.topic == message.topic
+        key, _ = encode_key(message.key)
+        if is_behind and key is not None and key == encode_key(child.function.key)[0]:
+            raise Misuse(
+                f"The child {child_id} has the key of its parent in an ordered queue, so each would"
+                " wait for the other. Give the child another key, or another queue."
+            )
+
+    def continue_with(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NoReturn:
+        call = self.setting.function.signature.encode_arguments(args, kwargs)
+        self.body.stop(Continued(msgspec.json.encode(call)))

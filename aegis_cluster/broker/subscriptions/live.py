@@ -506,6 +506,8 @@ class LiveSubscription:
         if poll.consumer not in self.consumers:
             self.consumers.join(poll, self.now_ms)
             self.dispatcher.offer_declined()
+            if self.manager is not None:
+                self.manager.wake_held_workflows()
             self.consumers_changed()
         consumer = self.consumers[poll.consumer]
         if poll.number < consumer.poll.number:

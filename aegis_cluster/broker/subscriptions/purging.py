@@ -14,14 +14,19 @@ from aegis_cluster.wire.task_header import is_task
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
     from aegis_cluster.broker.subscriptions.subscription import Subscription
+    from aegis_cluster.broker.subscriptions.workflows.table import Workflows
     from aegis_cluster.ids import LogId
 
 
 def waiting_runs(
-    state: Subscription, dispatcher: Dispatcher, ends: Mapping[LogId, int]
+    state: Subscription,
+    dispatcher: Dispatcher,
+    ends: Mapping[LogId, int],
+    workflows: Workflows | None = None,
 ) -> list[OffsetRun]:
     """Return the runs (ranges) of offsets below these ends that are unsettled, except for the
-    messages that a consumer has and those that wait for their dead letters."""
+    messages that a consumer has, those that wait for their dead letters, and the workflows that
+    have begun."""
     runs = []
     for log, end in sorted(ends.items()):
         progress = state.of(log)
@@ -34,6 +39,8 @@ def waiting_runs(
                 waiting.add(offset, offset + 1)
         for first, stop in (*progress.spilled, *kept.gaps(progress.position, end)):
             waiting.add(first, stop)
+        for offset in workflows.begun_in(log) if workflows else ():
+            waiting.remove(offset, offset + 1)
         runs += [OffsetRun(log, first, stop) for first, stop in waiting]
     return runs
 

@@ -83,7 +83,8 @@ class FailedMessageRequests:
         ends = {end.log: end.offset for end in request.ends}
         if not ends.keys() <= live.logs.keys():
             raise NotReady(f"This node does not know all partitions of {request.topic} (yet).")
-        runs = purging.waiting_runs(live.state, live.dispatcher, ends)
+        workflows = None if live.manager is None else live.manager.table.workflows
+        runs = purging.waiting_runs(live.state, live.dispatcher, ends, workflows)
         starts = {start.log: start.offset for start in request.starts}
         cancelled = {} if live.manager is None else live.manager.table.cancelled
         count = purging.count_waiting(runs, starts, cancelled)

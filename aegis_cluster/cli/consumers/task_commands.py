@@ -229,10 +229,14 @@ async def signal(
 @task.command()
 @click.argument("task_id", metavar="ID|TOPIC")
 @click.option("--key", help="Cancel all unfinished tasks of TOPIC with this key.")
+@click.option("--force", is_flag=True, help="Cancel a workflow at once, without its clean-up.")
 @yes_option
 @cluster_command()
-async def cancel(engine: StreamingEngine, task_id: str, key: str | None, yes: bool) -> Output:
-    """Cancel a task that is delayed, waiting or running. It fails if the task has finished.
+async def cancel(
+    engine: StreamingEngine, task_id: str, key: str | None, force: bool, yes: bool
+) -> Output:
+    """Cancel a task that is delayed, waiting or running. It fails if the task has finished. A
+    workflow that has begun runs its clean-up first.
 
     \b
     Examples:
@@ -240,13 +244,18 @@ async def cancel(engine: StreamingEngine, task_id: str, key: str | None, yes: bo
       aegis task cancel reports --key customer-7 --yes
     """
     if key is not None:
+        if force:
+            raise click.UsageError("--force is for a single task. Give its ID, without --key.")
         return await _cancel_by_key(engine, task_id, key, yes=yes)
     handle = engine.task(task_id)
     if not yes:
         confirm(f"Cancel the task {task_id}? It cannot be retried afterwards.")
-    if not await handle.cancel():
-        raise CommandFailed(f"{task_id} has {(await handle.status()).state}; it was not cancelled.")
-    return {"id": task_id, "cancelled": True}, f"cancelled {task_id}"
+    is_accepted = await handle.cancel(force=force)
+    status = await handle.status()
+    if not is_accepted:
+        raise CommandFailed(f"{task_id} has {status.state}; it was not cancelled.")
+    later = f"{task_id} is cancelled once a worker has run its clean-up; --force skips that"
+    return {"id": task_id, "cancelled": True}, f"cancelled {task_id}" if status.is_final else later
 
 
 async def _cancel_by_key(engine: StreamingEngine, topic: str, key: str, *, yes: bool) -> Output:

@@ -54,6 +54,7 @@ from aegis_cluster.errors import (
     UnsupportedVersion,
     WrongCluster,
 )
+from aegis_cluster.host.sealed_loop import refuse_in_workflow
 from aegis_cluster.ids import LogIndex, NodeId
 from aegis_cluster.network.plain_link import is_plain
 from aegis_cluster.security.acl.model import Kind, Operation, Permission
@@ -169,6 +170,7 @@ class ClusterClient:
     def deadline_in(self, seconds: float) -> float:
         """Return a deadline as `deadline` does, for seconds that were checked before."""
         if asyncio.get_running_loop() is not self._loop:
+            refuse_in_workflow("calls the cluster")
             raise Misuse(
                 "This engine belongs to another event loop. Open one for each loop, or use"
                 " aegis_cluster.sync, whose engine may be called from any thread."

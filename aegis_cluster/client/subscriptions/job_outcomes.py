@@ -13,6 +13,7 @@ from aegis_cluster.client.subscriptions.failures import begin_in_users_code, in_
 from aegis_cluster.client.subscriptions.job_terms import (
     JobOptions,
     Limits,
+    PermanentError,
     retry_delay_s,
 )
 from aegis_cluster.client.subscriptions.settling import ACK, RESULTS_BYTES, Result
@@ -133,6 +134,7 @@ class JobOutcomes:
         message = job.message
         terms = self._terms(job)
         count = message.delivery_count
+        is_final |= isinstance(error, PermanentError)
         is_final |= isinstance(error, Deadlock)
         if job.defaults is not None and job.defaults.max_deliveries:
             is_final |= count % job.defaults.max_deliveries == 0

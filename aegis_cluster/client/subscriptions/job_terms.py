@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from aegis_cluster.basics.concurrency.backoff import Backoff
-from aegis_cluster.basics.options import Options, duration, integer, option
+from aegis_cluster.basics.options import Options, duration, integer, option, plain_value
 from aegis_cluster.limits import NACK_DELAY_MS_MAX, SUBSCRIPTION_IN_FLIGHT_MAX
 
 if TYPE_CHECKING:
@@ -23,6 +23,16 @@ class RunConfig(Options):
     time_limit: Seconds | None = option(duration(1, NACK_DELAY_MS_MAX), "10m")
     retry_delay: Seconds = option(duration(0, NACK_DELAY_MS_MAX), "1s")
     max_retry_delay: Seconds = option(duration(0, NACK_DELAY_MS_MAX), "10m")
+
+    @property
+    def retries(self) -> Backoff:
+        first_s = plain_value(self, "retry_delay", 0) / 1000
+        return Backoff(first_s, max(first_s, plain_value(self, "max_retry_delay", 0) / 1000))
+
+
+class PermanentError(Exception):
+    """An error that no retry can overcome. Raise it in a task or a step, or let your own errors
+    inherit from it. The task fails at once, and the workflow gets the step's error at once."""
 
 
 def retry_delay_s(retries: Backoff, deliveries: int, max_deliveries: int) -> float:

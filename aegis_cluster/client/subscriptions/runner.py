@@ -25,7 +25,6 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks, report_failure_of
 from aegis_cluster.basics.options import plain_value
 from aegis_cluster.basics.quantities import duration_text
@@ -143,10 +142,7 @@ class Runner:
         self._threads = None if is_async(handler) else Threads()
         self._concurrency: int = plain_value(config, "concurrency", 1)
         self.time_limit_s: float = plain_value(config, "time_limit", math.inf) / 1000
-        first_s, longest_s = (
-            plain_value(config, n, 0) / 1000 for n in ("retry_delay", "max_retry_delay")
-        )
-        self.retries = Backoff(first_s, max(first_s, longest_s))
+        self.retries = config.retries
         self.function_options: Mapping[str, TaskHeader] = {}
         """The options of a `TaskQueue`'s functions, by name."""
         self._watcher = WATCHER.get()
@@ -507,10 +503,10 @@ class Runner:
         if job.is_cancelled:
             log.info("The task %s was cancelled, and its handler has ended.", job)
             self._outcomes.acknowledge_soon(job)
-        elif job.is_late:
-            self._outcomes.fail_soon(job, self._late(job, error))
         elif isinstance(error, Postpone) and not job.is_settled:
             self._outcomes.postpone_soon(job, error.delay)
+        elif job.is_late:
+            self._outcomes.fail_soon(job, self._late(job, error))
         elif isinstance(error, Declined):
             self._outcomes.decline(job, str(error))
         elif error is not None and self._is_aborted:

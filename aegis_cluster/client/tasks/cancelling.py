@@ -23,6 +23,7 @@ from aegis_cluster.client.tasks.topic_scan import TopicScan
 from aegis_cluster.errors import Misuse, OutcomeUnknown
 from aegis_cluster.ids import DELAYED_TOPIC
 from aegis_cluster.wire.messages.tasks import (
+    FINAL_STATES,
     UNFINISHED,
     CancelTasks,
     EndTask,
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.tasks.calls import TaskClient
     from aegis_cluster.client.tasks.topic_scan import Found
+    from aegis_cluster.wire.messages.tasks import TaskView
     from aegis_cluster.wire.types import Key
 
 ANSWER_S: Final = 2.0
@@ -44,24 +46,27 @@ ANSWER_S: Final = 2.0
 AT_ONCE: Final = 500
 
 
-async def cancel(calls: TaskClient, key: str, what: str, deadline: float) -> str | None:
-    """Cancel a task, and wait until no worker may begin it. Returns the key under which it is
-    cancelled; None if it has finished otherwise. Raises `OutcomeUnknown`.
+async def cancel(
+    calls: TaskClient, key: str, what: str, deadline: float, *, cleans_up: bool = True
+) -> TaskView | None:
+    """Cancel a task, and wait until no worker may begin it. Returns it; None if it has finished
+    otherwise. Raises `OutcomeUnknown`.
 
     what: names the task in errors.
+    cleans_up: a workflow that has begun is only asked to end.
     """
     while True:
-        ended = await calls.ask(EndTask, key, State.CANCELLED.value, deadline=deadline)
+        ended = await calls.ask(EndTask, key, State.CANCELLED.value, cleans_up, deadline=deadline)
         if ended.view.state == State.PLACED:
             key = forwarding_key(ended.view)
         elif ended.view.state != State.CANCELLED:
-            return None
+            return None if ended.view.state in FINAL_STATES else ended.view
         elif (
             ended.is_worker_notified
             and calls.cluster.now() + ended.may_start_for_ms / 1000 <= deadline
         ):
             await asyncio.sleep(ended.may_start_for_ms / 1000)
-            return key
+            return ended.view
         elif ended.is_worker_notified or deadline - calls.cluster.now() < ANSWER_S:
             raise OutcomeUnknown(
                 f"{what} is cancelled, but its worker does not answer, and may run it all the"
@@ -150,7 +155,9 @@ class BulkCancellation:
     async def _cancel(self, keys: Sequence[str]) -> int:
         count = 0
         while keys:
-            reply = await self._calls.ask(CancelTasks, tuple(keys), deadline=self._deadline_of())
+            reply = await self._calls.ask(
+                CancelTasks, tuple(keys), True, deadline=self._deadline_of()
+            )
             count += reply.count
             self._unconfirmed.update(dict.fromkeys(reply.unconfirmed))
             keys = reply.placed

@@ -45,7 +45,7 @@ class QueueHistories:
         self._cluster = cluster
         self._queue = queue
         self.opens = Batcher(self.open, RequestTimeout, tasks)
-        self.writes = Batcher(self._record, OutcomeUnknown, tasks)
+        self.writes = Batcher(self.record, OutcomeUnknown, tasks)
 
     def end(self, error: AegisError) -> None:
         self.opens.end(error)
@@ -54,10 +54,10 @@ class QueueHistories:
     async def open(
         self, tasks: list[tuple[HeldTask, bool]], deadline: float
     ) -> Sequence[WorkflowReply]:
-        request = OpenWorkflows(*self._queue, tuple(tasks))
+        request = OpenWorkflows(*self._queue, tuple(tasks), cleans_up=True)
         return (await ask_coordinator(self._cluster, request, deadline)).replies
 
-    async def _record(self, writes: list[bytes], deadline: float) -> Sequence[WorkflowReply]:
+    async def record(self, writes: list[bytes], deadline: float) -> Sequence[WorkflowReply]:
         parts = in_chunks(_ENCODE([msgspec.Raw(write) for write in writes]))
         request = RecordSteps(*self._queue)
         return (await ask_coordinator(self._cluster, request, deadline, parts=parts)).replies
@@ -118,6 +118,13 @@ class HistoryClient:
                 " reference to it."
             )
         return self._queue.writes.submit(data, len(data), self._deadline())
+
+    async def begin_again(self, start: Entry) -> None:
+        """Replace the history with this entry, and the signals that no wait has received."""
+        self._number += 1
+        write = HistoryWrite(self._task, self._writer, self._number, (start,), continues=True)
+        (reply,) = await self._queue.record([_ENCODE(write)], self._deadline())
+        accepted(reply)
 
     async def until_news(self, seen: int) -> None:
         """Wait until the history may have more signals and reports than these."""

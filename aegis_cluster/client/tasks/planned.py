@@ -178,8 +178,8 @@ class ExpectedTask(Task):
     async def wait(self, timeout: Timeout = None) -> TaskStatus:
         return await super().wait(await self._wait_until_stored(timeout))
 
-    async def cancel(self, *, timeout: Timeout = None) -> bool:
-        return await super().cancel(timeout=await self._wait_for_a_while(timeout))
+    async def cancel(self, *, force: bool = False, timeout: Timeout = None) -> bool:
+        return await super().cancel(force=force, timeout=await self._wait_for_a_while(timeout))
 
     @copies_args(value=frozen_payload)
     async def signal(

@@ -266,7 +266,7 @@ def status_of(task_id: str, sighting: TaskLookup, time_ms: int) -> TaskStatus:
         (
             attempt
             for attempt in reversed(history)
-            if attempt.error and view.state != State.SUCCEEDED
+            if attempt.error and view.state != State.SUCCEEDED and not _is_suspended(records)
         ),
         None,
     )
@@ -297,6 +297,10 @@ def status_of(task_id: str, sighting: TaskLookup, time_ms: int) -> TaskStatus:
         function=record and function_of(record.headers),
         waiting_reason=_waiting_reason(view, records),
     )
+
+
+def _is_suspended(records: TaskRecords) -> bool:
+    return records.deferral is not None and records.deferral.reason.startswith(SUSPENDED)
 
 
 def _waiting_reason(view: TaskView, records: TaskRecords) -> str | None:

@@ -119,12 +119,17 @@ class Task:
         lookup = await self._until_final(timeout, with_details=True)
         return status_of(self.id, lookup, self._session.virtual_time_ms(now_ms()))
 
-    async def cancel(self, *, timeout: Timeout = None) -> bool:
+    async def cancel(self, *, force: bool = False, timeout: Timeout = None) -> bool:
         """Cancel the task while it is delayed, waiting or running. Returns False if it has finished
         in another way.
 
         Once this has returned True, no attempt begins. A running handler is interrupted as at its
-        time limit, and its result is dropped. Raises `TaskNotFound`, `OutcomeUnknown`.
+        time limit, and its result is dropped. A workflow that has begun first runs its clean-up,
+        such as the steps in `finally`, and is cancelled when that has ended.
+
+        force: cancel a workflow at once, without its clean-up.
+
+        Raises `TaskNotFound`, `OutcomeUnknown`.
         """
         deadline = self._session.deadline(timeout)
         calls, lookup = await self._look_up_task(deadline)
@@ -133,17 +138,20 @@ class Task:
             raise self._error_of(view)
         if view.state in FINAL_STATES and view.state != State.CANCELLED:
             return False
-        key = await cancelling.cancel(calls, view.key, f"The task {self.id}", deadline)
-        is_delayed = key is not None and position_in(key) is None and lookup.due_ms is not None
+        what = f"The task {self.id}"
+        ended = await cancelling.cancel(calls, view.key, what, deadline, cleans_up=not force)
+        if ended is None or ended.state != State.CANCELLED:
+            return ended is not None
+        is_delayed = position_in(ended.key) is None and lookup.due_ms is not None
         if is_delayed and lookup.submission is not None:
             until = min(deadline, calls.cluster.now() + WITHDRAW_S)
             with suppress(AegisError):  # it is skipped when it arrives
                 if task := await delayed.find(calls, lookup.submission, until):
                     await delayed.withdraw(calls, task.message, until)
         deferral = lookup.records.deferral
-        if key is not None and deferral is not None and deferral.reason.startswith(SUSPENDED):
+        if deferral is not None and deferral.reason.startswith(SUSPENDED):
             await self._until_children_end(calls, lookup, deadline)
-        return key is not None
+        return True
 
     async def _until_children_end(
         self, calls: TaskClient, lookup: TaskLookup, deadline: float

@@ -10,11 +10,14 @@ from aegis_cluster.client.tasks.ids import id_named
 from aegis_cluster.client.tasks.results import decode_value
 from aegis_cluster.wire.messages.tasks import State, name_in
 from aegis_cluster.wire.messages.workflows import (
+    CANCEL_SIGNAL,
     ENTRY,
     STORED_ERROR,
     AskHistory,
     EntryKind,
     EntryState,
+    Role,
+    Stamp,
 )
 from aegis_cluster.wire.task_records import Failure
 
@@ -35,8 +38,8 @@ class TaskStep:
     state: `"done"`, `"waiting"`, `"failed"`, `"cancelled"` with its workflow, or `"abandoned"` if
         the workflow has cancelled the call, or has ended in another way. A signal is `"waiting"`
         until a wait receives it, and `"unused"` if none will. A child may also be `"running"`,
-        `"retrying"` or `"expired"`.
-    until: when a sleep or a timeout ends.
+        `"retrying"` or `"expired"`. A step that will be tried again is `"waiting"`, with its error.
+    until: when a sleep or a timeout ends, or a step is tried again.
     value: a result, or the value of a signal.
     child: the ID of a spawned task.
     """
@@ -64,14 +67,21 @@ def steps_in(history: Sequence[StoredEntry]) -> list[TaskStep]:
         entry = ENTRY.decode(stored.data)
         at = from_ms(stored.time_ms)
         place: object = (entry.kind, entry.name, entry.occurrence)
-        if entry.kind is EntryKind.SIGNAL:
-            line = TaskStep("signal", entry.name, "waiting", at, value=decode_value(entry.value))
-            lines[entry.name, entry.signal] = line
+        stamp = Stamp.of(entry)
+        if stamp is not None and stamp.role is Role.PAUSE:
+            place = (EntryKind.STEP, entry.name, entry.occurrence)
+            lines[place] = _retrying(entry, stored, lines.get(place))
+        elif entry.kind is EntryKind.SIGNAL:
+            if entry.state is EntryState.DONE and entry.name != CANCEL_SIGNAL:
+                value = decode_value(entry.value)
+                lines[entry.name, entry.signal] = TaskStep(
+                    "signal", entry.name, "waiting", at, value=value
+                )
         elif entry.kind is EntryKind.REPORT:
             place = spawns.get(entry.children[0][::2])
             if place is not None and lines[place].state != EntryState.DONE:
                 lines[place] = _reported(lines[place], entry, at)
-        elif entry.kind not in (EntryKind.JOIN, EntryKind.TIMEOUT, EntryKind.KEEP):
+        elif entry.kind not in (EntryKind.JOIN, EntryKind.TIMER, EntryKind.KEEP):
             line = _line(entry, stored, lines.get(place))
             if entry.children:
                 spawns[entry.children[0][::2]] = place
@@ -115,7 +125,9 @@ def _line(entry: Entry, stored: StoredEntry, earlier: TaskStep | None) -> TaskSt
     kind = cast("Any", entry.kind.value)
     started_at = from_ms(stored.time_ms - entry.took_ms)
     line = earlier or TaskStep(kind, entry.name, "", started_at)
-    line = replace(line, state=entry.state.value, ended_at=from_ms(stored.time_ms))
+    line = replace(line, state=entry.state.value, ended_at=from_ms(stored.time_ms), error=None)
+    if entry.kind is EntryKind.STEP:
+        line = replace(line, until=None)
     if entry.state is EntryState.FAILED:
         return replace(line, error=STORED_ERROR.decode(entry.value).line)
     if entry.state is EntryState.WAITING:
@@ -127,6 +139,12 @@ def _line(entry: Entry, stored: StoredEntry, earlier: TaskStep | None) -> TaskSt
         topic, _, key = entry.children[0]
         return replace(line, state="waiting", ended_at=None, child=id_named(topic, name_in(key)))
     return replace(line, value=decode_value(entry.value))
+
+
+def _retrying(pause: Entry, stored: StoredEntry, earlier: TaskStep | None) -> TaskStep:
+    line = earlier or TaskStep("step", pause.name, "waiting", from_ms(stored.time_ms))
+    until = from_ms(stored.time_ms + (pause.timer_ms or 0))
+    return replace(line, until=until, error=STORED_ERROR.decode(pause.value).line)
 
 
 def _reported(line: TaskStep, report: Entry, at: datetime) -> TaskStep:

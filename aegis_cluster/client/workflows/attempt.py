@@ -1,10 +1,6 @@
-"""One attempt at a workflow: its connection to the history, and the way in which it ends.
+"""One attempt at a workflow: stores what its `Run` decides, starts its steps, and suspends it.
 
-An attempt is *halted* when its workflow is suspended, or cannot go on. Its function is then
-cancelled, and every further durable call too, so that no `except` or `finally` can record anything.
-
-The rule it protects: once a workflow has gone on after a failure or a timeout, that is stored
-first. So every later attempt takes the same path.
+The rule it protects: whatever goes wrong here is raised to the worker, and never to the workflow.
 """
 
 from __future__ import annotations
@@ -12,331 +8,342 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections import deque
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import msgspec
-
-from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
-from aegis_cluster.client.subscriptions.persistent import session_of
-from aegis_cluster.client.tasks.histories import HistoryClient, accepted
-from aegis_cluster.client.workflows.cleanup import warn_of_cleanup
-from aegis_cluster.client.workflows.history import History
-from aegis_cluster.client.workflows.timeouts import Timeouts
-from aegis_cluster.client.workflows.waiting import Waits, pass_turns
-from aegis_cluster.errors import AegisError, LockLost, MessageTooLarge, Misuse, WorkflowChanged
-from aegis_cluster.limits import WORKFLOW_BYTES_MAX, WORKFLOW_ENTRIES_MAX
-from aegis_cluster.wire.messages.workflows import Suspend, too_long
+from aegis_cluster.basics.concurrency.tasks import Tasks
+from aegis_cluster.client.subscriptions.failures import begin_in_users_code, in_one_line
+from aegis_cluster.client.subscriptions.job_terms import PermanentError
+from aegis_cluster.client.subscriptions.postponing import Postpone
+from aegis_cluster.client.tasks.task import Task
+from aegis_cluster.client.workflows import failures
+from aegis_cluster.client.workflows.calls import place_of
+from aegis_cluster.client.workflows.history import Event
+from aegis_cluster.client.workflows.keys import key_of
+from aegis_cluster.client.workflows.run import Run, left_ms
+from aegis_cluster.errors import AegisError, Misuse
+from aegis_cluster.wire.messages.tasks import State
+from aegis_cluster.wire.messages.workflows import Entry, EntryKind, Suspend
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Awaitable, Callable
 
     from aegis_cluster.client.session import Session
     from aegis_cluster.client.subscriptions.job import Job
-    from aegis_cluster.client.subscriptions.persistent import LeasedMessage
-    from aegis_cluster.client.workflows.waiting import Wait
-    from aegis_cluster.wire.messages.workflows import Entry, Mail, WorkflowReply
+    from aegis_cluster.client.workflows.calls import Call, Outcome
+    from aegis_cluster.client.workflows.journal import Journal
+    from aegis_cluster.client.workflows.replay import Replay
 
-CONFIRMED_S: Final = 0.5
-"""A step begins only so long after the coordinator has last confirmed the lock."""
-WARNING_SHARE: Final = 0.75
+LINGER_S: Final = 1.0
+"""A workflow stays in its worker for a timer of asyncio that ends so soon."""
+LINGER_MAX_S: Final = 10.0
+WATCH_AFTER_S: Final = 0.1
+"""Signals are watched for beside a step that takes longer."""
 
 log = logging.getLogger(__name__)
 
 
-class Halt(NamedTuple):
-    """Why an attempt ends early. Without an error, its task is released."""
+class Released(BaseException):
+    """Ends an attempt whose task goes back to its queue, and uses no attempt."""
 
-    error: BaseException | None = None
-    suspend: Suspend | None = None
+    def __init__(self, suspend: Suspend | None = None) -> None:
+        self.suspend = suspend
+
+
+class Try(NamedTuple):
+    """A try of a step or a spawn that has begun."""
+
+    call: Call
+    key: str
+    begun_at: float
+    task: asyncio.Task[Outcome] | None = None
 
 
 class Attempt:
-    """The state that the durable calls of one attempt share. It belongs to the event loop.
+    """Belongs to the worker's event loop."""
 
-    main: the task of the workflow's function; None if that blocks.
-    """
-
-    def __init__(
-        self, session: Session, message: LeasedMessage, job: Job, main: asyncio.Task[Any] | None
-    ) -> None:
-        self.session = session
-        self.message = message
-        self.history = History()
-        self.waits = Waits(main)
-        self.timeouts = Timeouts(self.history, main)
+    def __init__(self, session: Session, job: Job, journal: Journal, replay: Replay) -> None:
+        message = job.message
+        self._session = session
         self._job = job
-        self._main = main
+        self._journal = journal
+        self._replay = replay
+        self._is_retried = 0 < message.tries < message.delivery_count
+        self.run = Run(replay, is_retried=self._is_retried)
+        self.requests: deque[Callable[[], Awaitable[object]]] = deque()
+        """The calls of the message, such as `progress`, that the code has made."""
         self._loop = asyncio.get_running_loop()
-        self._tasks = Tasks(self.fail)
-        self._client: HistoryClient | None = None
-        self._opening = asyncio.Lock()
-        self._confirmed_at = -math.inf
-        self._news = 0
-        """The number of signals and reports that the coordinator has last named."""
-        self._writes: set[asyncio.Future[WorkflowReply]] = set()
-        self._unstored: list[tuple[Entry, BaseException]] = []
-        """The failures after which the workflow has not gone on yet."""
-        self._storing: asyncio.Task[None] | None = None
-        self._final: list[BaseException] = []
-        self._halt: Halt | None = None
-        self._has_cancelled_main = False
-        self._is_ending = False
+        self._tasks = Tasks()
+        self._running: dict[Call, Try] = {}
+        self._ended: list[tuple[Try, Outcome | BaseException]] = []
+        self._woken: asyncio.Future[None] | None = None
+        self._watch: asyncio.TimerHandle | asyncio.Task[None] | None = None
+        self._may_have_news = False
+        self._lingers_until = self._loop.time() + LINGER_MAX_S
+        self.last_error: Exception | None = None
+        """The latest error that a step has passed to the workflow, as it was raised."""
 
-    # ---- for durable calls
+    async def next_event(self, *, only_for_work: bool = False) -> Try | None:
+        """Work until the replay has another event, or return a try for the workflow's own thread.
+        Raises `Released` once there is nothing to do but wait.
 
-    async def enter(self) -> None:
-        """Prepare for an active call."""
-        if self.is_halted:
-            await asyncio.sleep(0)  # a loop that swallows cancellations must not block the worker
-        self.check()
-        if self._client is None:
-            await self._open()
-        if self.waits.active > 1 or self.waits.waiting:
-            await asyncio.sleep(0)  # a call that was just cancelled notes that first
-        if self._unstored and self.waits.active > 1:
-            await pass_turns()  # the failure may be on its way to end the attempt
-        self.check()
-        await self._store_failures()
-
-    def check(self) -> None:
-        """Cancel the caller if the attempt may record nothing more."""
-        if self._halt is not None or self._is_ending or self._job.is_interrupted:
-            raise asyncio.CancelledError
-
-    @property
-    def is_halted(self) -> bool:
-        return self._halt is not None or self._job.is_interrupted
-
-    @property
-    def is_released(self) -> bool:
-        return self._halt is not None and self._halt.error is None
-
-    async def _open(self) -> None:
-        async with self._opening:
-            if self._client is not None:
-                return
-            self.check()
-            message = self.message
-            consumer = session_of(message.subscription)
-            if message.task_id is None:
-                raise Misuse(
-                    "Durable steps need a task. Enqueue this message instead of publishing it, and"
-                    " let only one queue run the tasks of its topic."
-                )
-            topic = self.session.cluster.metadata.topics.get(message.topic)
-            try:
-                if consumer is None:
-                    raise LockLost("The worker has stopped.")
-                queue = (message.topic, message.subscription.name, consumer.opened.token)
-                client = await HistoryClient.of(self.session, queue, message.task_id, message.lock)
-                asked_at = self._loop.time()
-                reply = await client.read()
-            except AegisError as error:
-                self.stop(error)
-            if topic is not None and topic.settings.compacts and not _has_begun(reply):
-                why = (
-                    f"The topic {message.topic!r} is compacted, so a later task with the same key"
-                    " would end this workflow. Give workflows a topic that is not compacted."
-                )
-                self.stop(self.final(Misuse(why)))
-            self.history.load(reply, self._loop.time())
-            self._note(reply, asked_at)
-            self._client = client
-
-    def _note(self, reply: WorkflowReply, asked_at: float) -> None:
-        history = self.history
-        was_long = history.entries and _is_long(history)
-        self._confirmed_at = max(self._confirmed_at, asked_at)
-        self._news = max(self._news, reply.news)
-        is_added = 0 < history.entries < reply.entries
-        history.entries = max(history.entries, reply.entries)
-        history.size = max(history.size, reply.size)
-        if is_added and _is_long(history) and not was_long:
-            why = too_long(history.entries, history.size)
-            log.warning("The history of the task %s is nearly full. %s", self.message.task_id, why)
-
-    async def store(self, entries: Sequence[Entry], mail: Sequence[Mail] = ()) -> None:
-        """Add to the history, even if the caller is cancelled. Raises `MessageTooLarge`."""
-        assert self._client is not None
-        if self._halt is not None:
-            raise asyncio.CancelledError
-        asked_at = self._loop.time()
-        write = self._client.write(entries, mail)
-        self._writes.add(write)
-        write.add_done_callback(self._written)
-        try:
-            self._note(accepted(await asyncio.shield(write)), asked_at)
-        except AegisError as error:
-            self.stop(self.final(error) if isinstance(error, MessageTooLarge) else error)
-
-    def _written(self, write: asyncio.Future[WorkflowReply]) -> None:
-        self._writes.discard(write)
-        if not write.cancelled():
-            write.exception()  # its caller may be gone
-
-    async def confirm(self) -> None:
-        """Make sure that a step can be stored, and that no other worker has run it meanwhile."""
-        history = self.history
-        if history.entries >= WORKFLOW_ENTRIES_MAX or history.size >= WORKFLOW_BYTES_MAX:
-            self.stop(self.final(MessageTooLarge(too_long(history.entries, history.size))))
-        if self._loop.time() - self._confirmed_at > CONFIRMED_S:
-            await self.store(())
-        self.check()
-
-    async def catch_up(self, *, asks: bool) -> None:
-        """Read new signals and reports.
-
-        asks: also those that the coordinator has not mentioned yet.
+        only_for_work: also return once no step is left.
         """
-        assert self._client is not None
-        if asks:
-            await self.store(())
-        if self._news > self.history.news:
-            try:
-                reply = await self._client.read()
-            except AegisError as error:
-                self.stop(error)
-            self.history.add_news(reply)
-            self.waits.wake()
-
-    def note_failure(self, entry: Entry, error: BaseException) -> None:
-        """Have an entry stored if the workflow goes on."""
-        self._unstored.append((entry, error))
-
-    async def _store_failures(self) -> None:
-        while self._unstored or (self._storing is not None and not self._storing.done()):
-            if self._storing is None or self._storing.done():
-                entries, errors = zip(*self._unstored, strict=True)
-                self._final += errors
-                self._storing = self._tasks.start(self.store(entries))
-                self._unstored = []
-            await asyncio.shield(self._storing)
-        self.check()
-
-    def final(self, error: BaseException) -> Any:
-        """Note that another attempt would get this error too, and return it."""
-        self._final.append(error)
-        return error
-
-    async def wait(self, wait: Wait) -> None:
-        """Wait until something is over, or is due. The workflow may be suspended meanwhile."""
-        while not wait.is_over() and self._loop.time() < wait.until:
-            self.check()
-            self._tasks.once("idle", self._suspend_when_idle)
-            await self.waits.wait(wait)
-        self.check()
-
-    # ---- halting
-
-    async def _suspend_when_idle(self) -> None:
-        waits = self.waits
-        async with background_tasks(self._follow_news(), on_failure=self.fail):
-            while self._halt is None:
-                await waits.until_idle()
-                if self._news > self.history.news or self._unstored:
-                    await self.catch_up(asks=False)
-                    await self._store_failures()
-                    continue
-                timeouts = self.timeouts.around(waits.waiting.values())
-                first = min(timeouts, key=lambda timeout: timeout.until, default=None)
-                if fired := [timeout for timeout in timeouts if timeout.fires_here]:
-                    fired[-1].fire()
-                elif actions := [wait.on_idle for wait in waits.waiting if wait.on_idle]:
-                    actions[0]()
-                elif new := [timeout for timeout in timeouts if not timeout.is_stored]:
-                    await self.store([timeout.begin(self._loop.time()) for timeout in new])
-                elif first is not None and first.until <= self._loop.time():
-                    await self.store([first.end()])
+        run, journal = self.run, self._journal
+        await self.send_requests()
+        for call in run.take_in(journal.now_ms):
+            if (begun := self._running.get(call)) is not None and begun.task is not None:
+                begun.task.cancel()
+        if self._is_retried:
+            await self._skip_outdated_reports()
+        while True:
+            if self._job.is_interrupted:
+                raise asyncio.CancelledError
+            if self._ended:
+                await self._conclude()
+            if self._replay.queue or (only_for_work and not self.has_work):
+                return None
+            if journal.take_news():
+                run.agenda.sort_again()
+            if run.end_next(journal.known_ms):
+                return None
+            due_ms, _ = run.agenda.first()
+            if run.must_store or self._may_have_news or due_ms <= journal.now_ms:
+                await self.store()
+            elif run.to_start and not self._has_dropped_steps():
+                if journal.is_confirmed:
+                    if (inline := self._start()) is not None:
+                        return inline
                 else:
-                    self._suspend(math.inf if first is None else first.until)
+                    await self.store()
+            elif self._running or self._lingers():
+                await self._wait((due_ms - journal.now_ms) / 1000)
+            else:
+                await self._suspend()
 
-    async def _follow_news(self) -> None:
-        """Wake calls that wait beside a long step."""
-        assert self._client is not None
-        await asyncio.sleep(CONFIRMED_S / 5)  # most workflows are suspended by then
-        with suppress(AegisError):  # the news is also found before a suspension
-            while True:
-                await self._client.until_news(self.history.news)
-                await self.catch_up(asks=True)
+    async def send_requests(self) -> None:
+        while self.requests:
+            await self.requests.popleft()()
 
-    def _suspend(self, at_most_until: float) -> None:
-        info = self.session.cluster.metadata.topics.get(self.message.topic)
-        awaited, until = self.waits.awaited(0 if info is None else info.identity)
-        until = min(until, at_most_until)
-        left_s = max(0.0, until - self._loop.time())
-        wake_in_ms = None if until == math.inf else math.ceil(left_s * 1000)
-        self._begin_halt(Halt(suspend=Suspend(self.history.news, awaited, wake_in_ms)))
+    async def store(self) -> None:
+        self._may_have_news = False
+        entries = self.run.take_unstored(self._journal.now_ms)
+        await self._journal.write([(entries, ())])
+        self._crash_point("after", entries)
 
-    def fail(self, error: BaseException) -> None:
-        """End the attempt with an error that the workflow cannot catch."""
-        self._begin_halt(Halt(self.final(error) if isinstance(error, WorkflowChanged) else error))
+    @property
+    def has_work(self) -> bool:
+        """Whether a step or a spawn has yet to end."""
+        replay, run = self._replay, self.run
+        calls = (*replay.new, *run.to_start, *run.agenda)
+        is_waiting = any(call.work is not None and not call.is_over for call in calls)
+        return is_waiting or bool(self._running or self._ended)
 
-    def stop(self, error: BaseException) -> NoReturn:
-        """Like `fail`, for a durable call."""
-        self.fail(error)
-        raise asyncio.CancelledError
+    # ---- steps
 
-    def crash_point(self, *point: object) -> None:
+    def _has_dropped_steps(self) -> bool:
+        """A cancelled step may still act, for example in a thread. What follows must come later."""
+        return any(call.is_over for call in self._running)
+
+    def _start(self) -> Try | None:
+        self._journal.check_space()
+        calls, self.run.to_start = self.run.to_start, []
+        for call in calls:
+            if call.work is None or call.is_over:
+                continue
+            call.has_begun = True
+            key = key_of(self._job.message, self._replay, call)
+            task = call.work.start(key, self._tasks)
+            begun = self._running[call] = Try(call, key, self._loop.time(), task)
+            if task is None:
+                return begun
+            task.add_done_callback(partial(self._task_ended, begun))
+        return None
+
+    def _task_ended(self, begun: Try, task: asyncio.Task[Outcome]) -> None:
+        if task.cancelled():
+            self.try_ended(begun, RuntimeError(f"Something else has cancelled {begun.call}."))
+        else:
+            self.try_ended(begun, task.exception() or task.result())
+
+    def try_ended(self, begun: Try, outcome: Outcome | BaseException) -> None:
+        """outcome: or the trouble that halts the run."""
+        del self._running[begun.call]
+        if not begun.call.is_over:
+            self._ended.append((begun, outcome))
+        self._wake()
+
+    async def _conclude(self) -> None:
+        """Store the results of the tries that have ended, and then act on their failures."""
+        ended, self._ended = self._ended, []
+        outcomes = [(begun, each) for begun, each in ended if not isinstance(each, BaseException)]
+        outcomes = [(begun, outcome) for begun, outcome in outcomes if not begun.call.is_over]
+        if results := [(begun, outcome) for begun, outcome in outcomes if outcome.error is None]:
+            await self._store_results(results)
+        for _, trouble in ended:
+            if isinstance(trouble, BaseException):
+                raise trouble
+        for begun, outcome in outcomes:
+            if outcome.error is not None and not self.run.is_stopped:
+                self._try_failed(begun, outcome.error)
+
+    async def _store_results(self, results: list[tuple[Try, Outcome]]) -> None:
+        journal = self._journal
+        now_ms = journal.now_ms
+        events = [
+            self.run.succeeded(begun.call, outcome, self._took_ms(begun), now_ms)
+            for begun, outcome in results
+        ]
+        entries = [event.entry for event in events]
+        self._crash_point("before", entries)
+        writes = [
+            ([event.entry], each.mail) for event, (_, each) in zip(events, results, strict=True)
+        ]
+        writes[0][0][:0] = self.run.take_unstored(now_ms)
+        await journal.write(writes)
+        self._crash_point("after", entries)
+        self._replay.queue += [Event(entry, stamp, journal.known_ms) for entry, stamp, _ in events]
+
+    def _took_ms(self, begun: Try) -> int:
+        return round((self._loop.time() - begun.begun_at) * 1000)
+
+    def _try_failed(self, begun: Try, error: Exception) -> None:
+        call, now_ms = begun.call, self._journal.now_ms
+        if isinstance(error, Postpone):
+            self.run.pause(call, error, error.delay, now_ms)
+        elif not self._pause(call, error):
+            self.last_error = error
+            self.run.failed(call, error, self._took_ms(begun), now_ms)
+
+    def _pause(self, call: Call, error: Exception) -> bool:
+        """Have a failed step tried again. Returns False if that was its last try."""
+        assert call.work is not None
+        call.failures += 1
+        pause_s = None if isinstance(error, PermanentError) else call.work.pause_s(call.failures)
+        begin_in_users_code(error)
+        text = "Try %d of %s of the task %s has failed: %s"
+        log.warning(text, call.failures, call, self._job, in_one_line(error), exc_info=error)
+        if pause_s is None:
+            return False
+        self._session.job_failed(str(self._job), error)
+        self.run.pause(call, error, pause_s, self._journal.now_ms)
+        return True
+
+    async def finish_steps(self) -> None:
+        """Store the results of the steps that still run, or the next attempt would repeat them."""
+        while self._running or self._ended:
+            if self._ended:
+                with suppress(Exception):  # the run ends with an earlier error
+                    await self._conclude()
+            else:
+                await self._wait(math.inf)
+
+    async def time_out_steps(self, error: Exception) -> bool:
+        """Count a failed try for each step that has run into the job's time limit. Returns whether
+        there were any, and all have further tries."""
+        calls = [call for call in self._running if call.kind is EntryKind.STEP and not call.is_over]
+        self.close()
+        if not calls or not all(self._pause(call, error) for call in calls):
+            return False
+        await self.store()
+        return True
+
+    def close(self) -> None:
+        if self._watch is not None:
+            self._watch.cancel()
+        self._tasks.cancel()
+
+    def _crash_point(self, when: str, entries: list[Entry]) -> None:
         """End the attempt as a crash would, if an application's test wants that here."""
-        observer = self.session.observer
-        if observer is not None and observer.crashes_at((self.message.task_id, *point)):
-            self._begin_halt(Halt())
-            raise asyncio.CancelledError
-
-    def _begin_halt(self, halt: Halt) -> None:
-        if self._halt is not None:
+        if (observer := self._session.observer) is None:
             return
-        self._halt = halt
-        self.waits.cancel()
-        if self._main not in (None, asyncio.current_task()) and not self._is_ending:
-            assert self._main is not None
-            self._has_cancelled_main = self._main.cancel()
+        points = (
+            (str(self._job), self._replay.number_of_run, when, *place_of(e), e.state)
+            for e in entries
+        )
+        if any([observer.crashes_at(point) for point in points]):  # noqa: C419 - notes them all
+            raise Released
 
-    # ---- its end
+    # ---- waiting
 
-    async def end(self, error: BaseException | None) -> bool:
-        """Conclude the attempt after its function has ended, with this error or none.
+    def _lingers(self) -> bool:
+        due_ms, call = self.run.agenda.first()
+        is_soon = due_ms - self._journal.now_ms <= LINGER_S * 1000
+        is_timer = call is not None and call.kind is EntryKind.TIMER
+        return is_timer and is_soon and self._loop.time() < self._lingers_until
 
-        Returns whether the function's result counts. Raises the error of the attempt.
-        """
-        self._is_ending = True
-        if self._has_cancelled_main and self._main is not None:
-            self._main.uncancel()
-        self.waits.cancel()
-        halt = self._halt
+    async def _wait(self, seconds: float) -> None:
+        """Wait until a try has ended, there may be news, or the time has passed."""
+        if self._watch is None:
+            self._watch = self._loop.call_later(WATCH_AFTER_S, self._begin_watch)
+        timer = self._loop.call_later(seconds, self._wake) if seconds < math.inf else None
+        self._woken = self._loop.create_future()
         try:
-            if not self._job.is_interrupted:
-                # Steps of other branches are finished, or the next attempt would repeat them.
-                await self.waits.until_inactive()
-                if self._writes:
-                    await asyncio.wait(self._writes)
+            await self._woken
         finally:
-            self._tasks.cancel()
-        if halt is not None and not self._job.is_interrupted:
-            if halt.error is None:
-                if halt.suspend is not None:
-                    warn_of_cleanup(error)
-                data = None if halt.suspend is None else msgspec.msgpack.encode(halt.suspend)
-                await self.message.subscription.release(self.message, data)
-                return False
-            error = halt.error
-        if error is None:
-            return True
-        if self._is_final(error) and not (self._job.is_interrupted or self._job.is_settled):
-            await self.message.subscription.nack(self.message, retry=False, reason=error)
-        raise error from error.__cause__
+            if timer is not None:
+                timer.cancel()
 
-    def _is_final(self, error: BaseException) -> bool:
-        if isinstance(error, BaseExceptionGroup):
-            return any(map(self._is_final, error.exceptions))
-        return any(error is known for known in self._final)
+    def _wake(self) -> None:
+        if self._woken is not None and not self._woken.done():
+            self._woken.set_result(None)
 
+    def _begin_watch(self) -> None:
+        async def watch() -> None:
+            with suppress(AegisError):  # the next write finds the same
+                await self._journal.until_news()
+            self._watch = None
+            self._may_have_news = True
+            self._wake()
 
-def _has_begun(reply: WorkflowReply) -> bool:
-    return reply.entries > reply.news
+        self._watch = self._tasks.start(watch())
 
+    async def _suspend(self) -> None:
+        """Raise `Released`, unless it turns out that there is more to do."""
+        agenda, journal = self.run.agenda, self._journal
+        if (first := agenda.first())[1] is None:
+            raise Misuse(
+                "The workflow waits for something that is no durable call, such as a lock, an event"
+                " or a thread, so nothing can wake it. Do that in a step, or wait for a signal."
+            )
+        if self.run.has_unstored:
+            await self.store()
+        elif not await self._report_deleted_children():
+            info = self._session.cluster.metadata.topics.get(self._job.message.topic)
+            for name, why in agenda.unfit.items():
+                log.warning("The task %s passes over a signal %r: %s", self._job, name, why)
+            awaited = agenda.awaited(0 if info is None else info.identity)
+            raise Released(Suspend(journal.news, awaited, left_ms(first[0], journal.now_ms)))
 
-def _is_long(history: History) -> bool:
-    shares = (history.entries / WORKFLOW_ENTRIES_MAX, history.size / WORKFLOW_BYTES_MAX)
-    return max(shares) >= WARNING_SHARE
+    # ---- children
+
+    def _joins(self) -> list[Call]:
+        return [call for call in self.run.agenda if call.kind is EntryKind.JOIN]
+
+    async def _report_deleted_children(self) -> bool:
+        """Make up the reports that cannot come, because the topics of their children are gone."""
+        agenda, session = self.run.agenda, self._session
+        missing = (child for join in self._joins() for child in agenda.missing_children(join))
+        if not (others := [child for child in missing if child.topic != self._job.message.topic]):
+            return False
+        topics = sorted({child.topic for child in others})
+        await session.cluster.refresh(topics, session.deadline(None))
+        known: Any = session.cluster.metadata.topics
+        gone = [c for c in others if c.topic not in known or known[c.topic].identity != c.log]
+        for child in gone:
+            report = Entry(EntryKind.REPORT, State.EXPIRED.value, children=(child,))
+            self._replay.history.reports[child] = Event(report, None, self._journal.known_ms)
+        agenda.sort_again()
+        return bool(gone)
+
+    async def _skip_outdated_reports(self) -> None:
+        """A child that was retried just before its parent may not have reported that yet."""
+        reports = self._replay.history.reports
+        for child in [child for join in self._joins() for child in join.children]:
+            if child in reports and reports[child].entry.name == State.FAILED:
+                status = await Task(self._session, failures.id_of(child)).status()
+                if status.state in ("waiting", "running", "retrying", "succeeded"):
+                    del reports[child]
+                    self.run.agenda.sort_again()

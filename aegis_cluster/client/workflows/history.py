@@ -1,178 +1,156 @@
-"""A workflow's history as one attempt knows it, with the entries that its code has reached."""
+"""A workflow's stored entries, sorted for its replay."""
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+import math
+from collections import OrderedDict, defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
-from aegis_cluster.errors import Misuse, WorkflowChanged
+from aegis_cluster.client.workflows.calls import place_of
 from aegis_cluster.wire.messages.tasks import State
-from aegis_cluster.wire.messages.workflows import ENTRY, NEWS, Entry, EntryKind, EntryState
+from aegis_cluster.wire.messages.workflows import (
+    CANCEL_SIGNAL,
+    ENTRY,
+    NEWS,
+    EntryKind,
+    EntryState,
+    Role,
+    Stamp,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Sequence
 
-    from aegis_cluster.wire.messages.workflows import Address, WorkflowReply
-
-Place = tuple[EntryKind, str, int]
-"""The kind, name and occurrence of a call."""
+    from aegis_cluster.client.workflows.calls import Call, Place
+    from aegis_cluster.wire.messages.workflows import Address, Entry, StoredEntry
 
 
-class Call(NamedTuple):
-    """A durable call in a workflow's code.
+class Event(NamedTuple):
+    """An entry with its stamp, which release 0.7 does not write.
 
-    former: the names from which it was renamed, the oldest last. Empty if the code says that it is
-        new, and None if it says nothing.
-    arguments, digest: see `Entry.arguments` and `Entry.call`.
+    time_ms: when it has happened, or when its timer ends, on the cluster's clock of today.
     """
 
-    kind: EntryKind
-    name: str
-    former: tuple[str, ...] | None = None
-    arguments: bytes = b""
-    digest: bytes = b""
-
-
-def place_of(entry: Entry) -> Place:
-    return entry.kind, entry.name, entry.occurrence
+    entry: Entry
+    stamp: Stamp | None
+    time_ms: float
 
 
 class History:
-    """The latest entry for each call, and the signals and reports that have come."""
+    """What the earlier attempts have stored, and the signals and reports that have come."""
 
-    def __init__(self) -> None:
-        self.entries = 0
-        self.size = 0
-        self.news = 0
-        """The number of signals and reports that are known here."""
-        self.timers: dict[Place, float] = {}
-        """When each timer ends, on the clock of the event loop."""
-        self.timeouts: defaultdict[str, dict[int, Entry]] = defaultdict(dict)
-        """The timeouts around waits, by their names and occurrences."""
-        self.reports: dict[Address, Entry] = {}
-        self._latest: dict[Place, Entry] = {}
+    def __init__(self, stored: Sequence[StoredEntry]) -> None:
+        self.start: Event | None = None
+        self.events: list[Event] = []
+        """The ends of calls in their order, and all entries without a stamp."""
+        self.calls_after: dict[int, int] = {}
+        """The number of calls that the code had made after so many events."""
+        self.ends: dict[Place, Entry] = {}
+        self.timers: dict[Place, Event] = {}
+        """The calls that have begun to wait, and the steps that pause before another try."""
+        self.places: dict[Place, bool] = {}
+        """All stored calls, with whether they are stamped."""
+        self.loop_timers: defaultdict[str, dict[Place, None]] = defaultdict(dict)
+        """By the number of events before them."""
+        self.changes: dict[str, int] = {}
+        """The number of events from which each `job.changed` is true."""
         self._renamed: dict[Place, Place] = {}
         """By their former names, the calls that newer code has stored."""
-        self._signals: defaultdict[str, list[Entry]] = defaultdict(list)
-        """The signals that no wait has received, by name."""
-        self._values: dict[tuple[str, str], bytes] = {}
-        self._arrivals: dict[tuple[str, str], int] = {}
-        """The number of each signal among the news."""
-        self._newest_received: Counter[str] = Counter()
-        self._reached: dict[Place, str] = {}
-        """The stored calls that the code has made again, with their present names."""
-        self._unreached: defaultdict[bytes, dict[Place, None]] = defaultdict(dict)
-        """The other finished ones, by their digests."""
-        self._counts: Counter[tuple[EntryKind, str]] = Counter()
-        self._arguments: dict[tuple[EntryKind, str], bytes] = {}
 
-    def load(self, reply: WorkflowReply, now: float) -> None:
-        """Take in the history at the start of an attempt."""
-        self.add_news(reply)
-        for stored in reply.history:
-            if (entry := ENTRY.decode(stored.data)).kind not in NEWS:
-                self._latest[place_of(entry)] = entry
-                if entry.timer_ms is not None:
-                    self.timers[place_of(entry)] = now + stored.left_ms / 1000
-        received = {(entry.name, entry.signal) for entry in self._latest.values()}
-        for name, signals in self._signals.items():
-            for signal in signals:
-                if (name, signal.signal) in received:
-                    self._note_received(signal)
-            signals[:] = [signal for signal in signals if (name, signal.signal) not in received]
-        for place, entry in self._latest.items():
-            if entry.kind is EntryKind.TIMEOUT:
-                self.timeouts[entry.name][entry.occurrence] = entry
-            for name in entry.former:
-                self._renamed[entry.kind, name, entry.occurrence] = place
-            if entry.call and entry.state is EntryState.DONE:
-                self._unreached[entry.call][place] = None
+        self.news = 0
+        """The number of signals and reports."""
+        self.signals: defaultdict[str, OrderedDict[str, Event]] = defaultdict(OrderedDict)
+        """Those that no wait has received, by name and ID."""
+        self.values: dict[tuple[str, str], bytes] = {}
+        """Those of all signals."""
+        self.reports: dict[Address, Event] = {}
 
-    def add_news(self, reply: WorkflowReply) -> None:
-        entries = (ENTRY.decode(stored.data) for stored in reply.history)
-        for entry in [entry for entry in entries if entry.kind in NEWS][self.news :]:
-            self.news += 1
-            if entry.kind is EntryKind.SIGNAL:
-                self._signals[entry.name].append(entry)
-                self._values[entry.name, entry.signal] = entry.value
-                self._arrivals[entry.name, entry.signal] = self.news
-            elif (known := self.reports.get(entry.children[0])) is None or (
-                known.name != State.SUCCEEDED
-            ):
-                self.reports[entry.children[0]] = entry
+        entries = [(ENTRY.decode(each.data), each) for each in stored]
+        self._add_news(entries, 0)
+        for entry, each in entries:
+            if entry.kind not in NEWS and entry.kind is not EntryKind.KEEP:
+                self._add(entry, each)
+        self.last_checked = max(self.calls_after, default=-1)
 
-    # ---- calls
+    @property
+    def has_begun(self) -> bool:
+        return self.start is not None or bool(self.events)
 
-    def count(self, call: Call) -> int:
-        """Return the occurrence of a call. Raises `Misuse`."""
-        named = (call.kind, call.name)
-        # Equal calls can take each other's results, so their order does not matter.
-        if self._arguments.setdefault(named, call.arguments) != call.arguments:
-            raise Misuse(
-                f"The name {call.name!r} is used again with other arguments. Give each {call.kind}"
-                f" its own name, such as f'{call.name}-{{index}}'."
-            )
-        self._counts[named] += 1
-        return self._counts[named] - 1
+    @property
+    def is_cancelled(self) -> bool:
+        return bool(self.signals.get(CANCEL_SIGNAL))
 
-    def reach(self, call: Call, occurrence: int) -> Entry | None:
-        """Return what is stored of a call. Raises `WorkflowChanged`."""
-        place = self._find(call, occurrence)
-        if place is None:
-            return None
-        entry = self._latest[place]
-        if place in self._reached:
-            raise WorkflowChanged(
-                f"The {call.kind}s {self._reached[place]!r} and {call.name!r} both stand for the"
-                f" stored {entry.name!r}. Give renamed_from= only for a name that is unused."
-            )
-        if entry.arguments != call.arguments and entry.name not in (call.former or ()):
-            raise WorkflowChanged(
-                f"The {call.kind} {call.name!r} has other arguments than when this run stored it."
-                " Compute what can vary, such as the time or a random number, in a step. If the"
-                f" change is meant, give renamed_from={entry.name!r} to keep the stored result."
-                " Then retry the task."
-            )
-        self._reached[place] = call.name
-        self._unreached.get(entry.call, {}).pop(place, None)
-        return entry
+    def _add(self, entry: Entry, stored: StoredEntry) -> None:
+        stamp = Stamp.of(entry)
+        event = Event(entry, stamp, _time_of(entry, stamp, stored) + stored.skipped_ms)
+        role = Role.CALL if stamp is None else stamp.role
+        if stamp is not None and stamp.events >= 0:
+            self.calls_after[stamp.events] = stamp.calls
+        if role is Role.START:
+            self.start = event
+        elif role is Role.CHANGE:
+            self.changes.setdefault(entry.name, entry.occurrence)
+        elif role is Role.CANCEL:
+            self.events.append(event)
+        elif role is Role.PAUSE:
+            self._add_call((EntryKind.STEP, entry.name, entry.occurrence), event)
+        else:
+            self._add_call(place_of(entry), event)
 
-    def _find(self, call: Call, occurrence: int) -> Place | None:
-        for name in (call.name, *(call.former or ())):
-            if (call.kind, name, occurrence) in self._latest:
-                return call.kind, name, occurrence
-        renamed = self._renamed.get((call.kind, call.name, occurrence))
-        is_same = renamed is not None and self._latest[renamed].call in (call.digest, b"")
-        return renamed if is_same else None
+    def _add_call(self, place: Place, event: Event) -> None:
+        entry, stamp, _ = event
+        kind, name, occurrence = place
+        is_end = entry.state in (EntryState.DONE, EntryState.FAILED)
+        if is_end or stamp is None:
+            self.events.append(event)
+        if is_end:
+            self.ends[place] = entry
+            self.signals.get(name, OrderedDict()).pop(entry.signal, None)
+        elif entry.state is EntryState.WAITING:
+            self.timers[place] = event
+        if kind is not EntryKind.TIMER:
+            self.places[place] = stamp is not None
+        elif stamp is not None:
+            self.loop_timers[name.partition("/")[0]][place] = None
+        for former in entry.former:
+            self._renamed[kind, former, occurrence] = place
 
-    def twin_of(self, call: Call) -> str | None:
-        """Return the name of a finished step that a new call may repeat."""
-        if call.former is not None:
-            return None
-        twins = self._unreached.get(call.digest, ())
-        return next((name for kind, name, _ in twins if (kind, name) != call[:2]), None)
+    def add_news(self, stored: Sequence[StoredEntry], jump_ms: int = 0) -> None:
+        """Take the new signals and reports from a later copy of the history.
 
-    # ---- signals
+        jump_ms: that of the cluster's clock since the first copy.
+        """
+        self._add_news([(ENTRY.decode(each.data), each) for each in stored], jump_ms)
 
-    def next_signal(self, name: str, fits: Callable[[bytes], bool]) -> Entry | None:
-        """Return the oldest signal whose value fits, or else one that no other has overtaken."""
-        signals = self._signals.get(name, [])
-        fitting = (signal for signal in signals if fits(signal.value))
-        newest = self._newest_received[name]
-        unfit = (signal for signal in signals if self._arrivals[name, signal.signal] > newest)
-        return next(fitting, None) or next(unfit, None)
+    def _add_news(self, entries: Sequence[tuple[Entry, StoredEntry]], jump_ms: int) -> None:
+        news = [(entry, stored) for entry, stored in entries if entry.kind in NEWS]
+        for entry, stored in news[self.news :]:
+            event = Event(entry, None, stored.time_ms + stored.skipped_ms - jump_ms)
+            if entry.kind is EntryKind.REPORT:
+                known = self.reports.get(entry.children[0])
+                if known is None or known.entry.name != State.SUCCEEDED:
+                    self.reports[entry.children[0]] = event
+            elif entry.state is EntryState.DONE:
+                self.signals[entry.name][entry.signal] = event
+                self.values[entry.name, entry.signal] = entry.value
+        self.news = len(news)
 
-    def take_signal(self, signal: Entry) -> None:
-        self._signals[signal.name].remove(signal)
-        self._note_received(signal)
+    def name_of(self, call: Call) -> str:
+        """Return the name under which a call is stored, or will be."""
+        for name in (call.name, *call.former):
+            if (call.kind, name, call.occurrence) in self.places:
+                return name
+        place = call.kind, call.name, call.occurrence
+        return self._renamed.get(place, place)[1]
 
-    def _note_received(self, signal: Entry) -> None:
-        arrival = self._arrivals[signal.name, signal.signal]
-        self._newest_received[signal.name] = max(self._newest_received[signal.name], arrival)
 
-    def value_of(self, wait: Entry) -> bytes:
-        """Return the value of the signal that a stored wait has received."""
-        return self._values[wait.name, wait.signal]
-
-    def put_back(self, signal: Entry) -> None:
-        self._signals[signal.name].insert(0, signal)
+def _time_of(entry: Entry, stamp: Stamp | None, stored: StoredEntry) -> float:
+    if entry.state is EntryState.WAITING and entry.timer_ms is None:
+        return math.inf
+    stored_ms = stored.time_ms + (entry.timer_ms or 0)
+    if stamp is None:
+        return stored_ms
+    # What came while a step ran is there when the workflow goes on. A timer's stamp may be from
+    # before a jump of the clock.
+    has_run = entry.kind is EntryKind.STEP and entry.state is EntryState.DONE
+    return max(stamp.time_ms, stored_ms) if has_run or entry.timer_ms else stamp.time_ms

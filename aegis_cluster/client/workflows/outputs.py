@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
@@ -13,11 +12,13 @@ from aegis_cluster.client.publish.delayed import TIMESTAMP_AT_DELIVERY, Delivery
 from aegis_cluster.client.tasks.calls import task_client_for_writing
 from aegis_cluster.client.tasks.enqueueing import named_task
 from aegis_cluster.client.tasks.planned import ExpectedTask, PlannedTask
+from aegis_cluster.client.workflows.keys import stable_key
 from aegis_cluster.errors import Misuse
 from aegis_cluster.security.acl.model import Operation
 from aegis_cluster.wire.batch import check_row
 from aegis_cluster.wire.messages.delayed import SCHEDULE, Schedule
 from aegis_cluster.wire.messages.workflows import Enqueue, Mail, Publish
+from aegis_cluster.wire.task_header import RUN_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Mapping
@@ -58,6 +59,7 @@ class Step:
         self.is_over = False
         """Whether its function has ended. It is for this package."""
         self._run = run
+        self._enqueued = 0
 
     def __repr__(self) -> str:
         return f"<Step {self.name}>"
@@ -97,6 +99,11 @@ class Step:
     ) -> Awaitable[Task]:
         """Enqueue a task once, when the step's result is stored. Takes the arguments of
         `engine.enqueue`, and raises its errors. The step may return the `id` of the handle."""
+        # The steps of that task keep their keys if this step runs again, as after a restore.
+        self._enqueued += 1
+        run = stable_key(self.idempotency_key, self._enqueued)
+        options["headers"] = {**(options.get("headers") or {}), RUN_HEADER: run}
+        options["id"] = options.get("id") or run
         planned = PlannedTask.of(topic, message, **options)
 
         async def add() -> Task:
@@ -123,8 +130,3 @@ async def mail_for(session: Session, task: PlannedTask) -> Mail:
     calls = await task_client_for_writing(session, task.topic, session.deadline(None))
     note = Enqueue(*named_task(session, task.topic, *task.prepare(session)))
     return Mail(task.topic, calls.log, note)
-
-
-def stable_key(*parts: object) -> str:
-    """Return 32 hexadecimal digits that depend only on these numbers and texts."""
-    return hashlib.blake2b(repr(parts).encode(), digest_size=16).hexdigest()

@@ -168,6 +168,7 @@ class TaskView(Message, gc=False):
     """A task at one moment.
 
     worker, started_ms: of the attempt that runs.
+    has_begun: it is a workflow that a worker has taken up. Release 0.7 does not say.
     """
 
     key: str
@@ -176,6 +177,7 @@ class TaskView(Message, gc=False):
     attempts: int = 0
     worker: str = ""
     started_ms: int = 0
+    has_begun: bool = False
 
     def row(self, slot: int) -> TaskRow | None:
         for row in self.rows:
@@ -303,11 +305,15 @@ class EndTaskReply(Message):
 
 
 class EndTask(TaskRequest[EndTaskReply]):
-    """Give a task this state, unless it has a final one. A running task does not expire."""
+    """Give a task this state, unless it has a final one. A running task does not expire.
+
+    cleans_up: a workflow is only asked to end, if its worker knows that, and stays unfinished.
+    """
 
     api = Api.TASK_END
     task: TaskKey
     state: Literal["cancelled", "expired"]
+    cleans_up: bool = False
 
 
 class CancelledTasks(Message):
@@ -324,10 +330,14 @@ class CancelledTasks(Message):
 
 
 class CancelTasks(TaskRequest[CancelledTasks]):
-    """Cancel those of these tasks that are unfinished."""
+    """Cancel those of these tasks that are unfinished.
+
+    cleans_up: see `EndTask`.
+    """
 
     api = Api.TASK_CANCEL
     keys: TaskKeys
+    cleans_up: bool = False
 
 
 class Resolved(Message):

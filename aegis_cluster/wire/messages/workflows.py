@@ -4,7 +4,8 @@ A *workflow* is a task with a *history*: entries that only grow in number. Its k
 ID, so a task with a name keeps it for life. The entries are rows under `history_key`.
 """
 
-from enum import StrEnum
+import struct
+from enum import IntEnum, StrEnum
 from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
@@ -19,9 +20,14 @@ from aegis_cluster.wire.protocol import Api
 WorkflowKey = Annotated[
     str, Meta(pattern=r"(?s)\A((0|[1-9][0-9]{0,17})\.(0|[1-9][0-9]{0,17})|#.{1,255})\Z")
 ]
+HELD: Final = "code that fits it. "
+"""What a held workflow waits for. The reason follows."""
+HELD_CHARS_MAX: Final = 600
 SIGNALS_AWAITED_MAX: Final = 32
 ANY_SIGNAL: Final = ""
 """Stands for the names of more signals than that."""
+CANCEL_SIGNAL: Final = ""
+"""The name of the signal by which the cluster asks a workflow to clean up, and end."""
 
 
 class Address(NamedTuple):
@@ -41,8 +47,9 @@ class EntryKind(StrEnum):
     WAIT = "wait"
     SPAWN = "spawn"
     JOIN = "join"
-    TIMEOUT = "timeout"
-    """A timeout of asyncio around a wait, which is done once it has fired."""
+    TIMER = "timeout"
+    """A timer of the workflow's event loop, or an entry with another `Role`. Release 0.7 passes
+    over these."""
     KEEP = "keep"
     """The task has enqueued others by their IDs, which have to stay known."""
     SIGNAL = "signal"
@@ -59,7 +66,8 @@ class EntryState(StrEnum):
     WAITING = "waiting"
     FAILED = "failed"
     ABANDONED = "abandoned"
-    """The workflow has cancelled the call, as a timeout does."""
+    """The workflow has cancelled the call, as a timeout does. For a signal: it was received before
+    the workflow has continued, and only its ID is left."""
 
 
 class Entry(Message, gc=False):
@@ -69,7 +77,8 @@ class Entry(Message, gc=False):
     occurrence: the number of earlier calls with this name.
     value: a result, an error, or the value of a signal.
     former: the names from which the step was renamed.
-    arguments, call: digests of the arguments, and of the function with them.
+    arguments: their digest.
+    stamp: an encoded `Stamp`. Release 0.7 has a shorter digest here, or nothing.
     signal: the ID of a signal, or of the one that a wait has received.
     timer_ms: for how long a sleep or a wait lasts.
     """
@@ -81,11 +90,62 @@ class Entry(Message, gc=False):
     value: bytes = b""
     former: tuple[Name, ...] = ()
     arguments: bytes = b""
-    call: bytes = b""
+    stamp: bytes = b""
     took_ms: Number = 0
     signal: Name = ""
     timer_ms: KeptMs | None = None
     children: Annotated[tuple[Address, ...], Meta(max_length=TASKS_AT_ONCE_MAX)] = ()
+
+
+class Role(IntEnum):
+    CALL = 0
+    """The entry says that a call waits, or how it has ended."""
+    START = 1
+    """Its occurrence counts the continuations of the run, and its value has their arguments."""
+    PAUSE = 2
+    """The step with its name and occurrence has failed, and is tried again after its timer."""
+    CHANGE = 3
+    """`job.changed` is true for its name after as many events as its occurrence says."""
+    CANCEL = 4
+    """The workflow's code is cancelled here."""
+
+
+_STAMP: Final = struct.Struct("<BqiII")
+
+
+class Stamp(NamedTuple):
+    """What a worker adds to an entry, so that a replay can equal the first run.
+
+    time_ms: the workflow's clock after this event, or the end of this timer.
+    events, calls: the code had seen so many events, and had then made so many calls. -1: unknown.
+    number: see `failures` and `ignored`.
+    """
+
+    role: Role
+    time_ms: int
+    events: int
+    calls: int
+    number: int
+
+    @classmethod
+    def of(cls, entry: Entry) -> "Stamp | None":
+        if len(entry.stamp) != _STAMP.size:
+            return None
+        role, *numbers = _STAMP.unpack(entry.stamp)
+        return cls(Role(role), *numbers)
+
+    def encode(self) -> bytes:
+        return _STAMP.pack(*self)
+
+    @property
+    def failures(self) -> int:
+        """For a pause: the failed tries of its step."""
+        return self.number
+
+    @property
+    def ignored(self) -> int:
+        """For a value: the fields that its type did not know."""
+        return self.number
 
 
 class StoredError(Message):
@@ -105,7 +165,7 @@ def too_long(entries: int, size: int) -> str:
     return (
         f"A history may have {WORKFLOW_ENTRIES_MAX:,} entries and {WORKFLOW_BYTES_MAX:,} bytes, and"
         f" this one has {entries:,} with {size:,} bytes. Store large results elsewhere, and let a"
-        " long workflow enqueue a new task that continues it."
+        " long workflow begin again by job.continue_with()."
     )
 
 
@@ -185,11 +245,14 @@ class StoredEntry(Message, gc=False):
     """An encoded entry.
 
     left_ms: until its timer ends.
+    skipped_ms: by so much the log's clock has jumped since, although no time is known to have
+        passed.
     """
 
     data: bytes
     time_ms: Number
     left_ms: Number
+    skipped_ms: Number = 0
 
 
 class WorkflowReply(Message):
@@ -198,6 +261,8 @@ class WorkflowReply(Message):
     refusal: the name of an error's class and its text, if nothing was done.
     news: the number of its signals and reports.
     is_cut: the reply had no space for the history; ask for it alone.
+    now_ms: the time on the log's clock. Release 0.7 does not say.
+    skipped_ms: the sum of that clock's jumps; see `StoredEntry`.
     """
 
     refusal: tuple[str, str] | None = None
@@ -206,6 +271,8 @@ class WorkflowReply(Message):
     news: Number = 0
     history: tuple[StoredEntry, ...] = ()
     is_cut: bool = False
+    now_ms: Number = 0
+    skipped_ms: Number = 0
 
 
 class WorkflowReplies(Message):
@@ -216,16 +283,19 @@ class OpenWorkflows(ConsumerRequest[WorkflowReplies]):
     """Read the histories of running tasks, and keep them from now on.
 
     tasks: each with whether it takes durable steps, and does not just keep other tasks.
+    cleans_up: their worker knows `CANCEL_SIGNAL`.
     """
 
     api = Api.TASK_OPEN
     tasks: Annotated[tuple[tuple[HeldTask, bool], ...], Meta(max_length=TASKS_AT_ONCE_MAX)]
+    cleans_up: bool = False
 
 
 class HistoryWrite(Message):
     """Entries to store together with their mail. Without any, it only confirms the lock.
 
     writer, number: identify it, so that a repeat is recognised. The numbers of a writer rise.
+    continues: the entries replace the history, except for signals that no wait has received.
     """
 
     task: HeldTask
@@ -233,6 +303,7 @@ class HistoryWrite(Message):
     number: Number
     entries: tuple[Entry, ...] = ()
     mail: tuple[Mail, ...] = ()
+    continues: bool = False
 
 
 class RecordSteps(ConsumerRequest[WorkflowReplies]):
@@ -247,23 +318,29 @@ class Awaited(Message, gc=False):
     sleep: the name of its next sleep to end.
     children: so many have to succeed, or one has to end otherwise; 0: it waits for none.
     logs: the first ones of the other topics that have these children.
+    step: the name of its next step to be tried again.
+    held: why the worker's code does not fit the run. A new worker wakes it.
     """
 
     sleep: Name = ""
     signals: Annotated[tuple[Name, ...], Meta(max_length=SIGNALS_AWAITED_MAX)] = ()
     children: Number = 0
     logs: Annotated[tuple[Log, ...], Meta(max_length=TASKS_AT_ONCE_MAX)] = ()
+    step: Name = ""
+    held: Annotated[str, Meta(max_length=HELD_CHARS_MAX)] = ""
 
 
 class Suspend(Message):
     """Accompanies the release of a task in `SettleMessages`, in the place of a result.
 
     news: as the worker knows it. If there are more, the task is delivered again at once.
+    is_cancelled: it has cleaned up after `CANCEL_SIGNAL`, and ends now.
     """
 
     news: Number
     awaited: Awaited
     wake_in_ms: KeptMs | None
+    is_cancelled: bool = False
 
 
 # ---- callers

@@ -26,11 +26,12 @@ def print_label(item: int, address: str) -> str:
     return f"{item} to {address}"
 
 
-@tasks.task
+@tasks.workflow
 async def checkout(order: int) -> tuple[int, list[str]]:
     job = tasks.current_job
     if IS_NEW:
-        await job.step("check", abs, order)
+        if job.changed("check"):
+            await job.step("check", abs, order)
         payment = await job.step("pay", charge, order, renamed_from="charge")
     else:
         payment = await job.step("charge", charge, order)

@@ -19,6 +19,7 @@ from aegis_cluster import (
 from aegis_cluster.broker.api.table_sizes import table_sizes
 from aegis_cluster.broker.subscriptions.workflows import requests, suspending
 from aegis_cluster.client.connection.retries import retry_transient
+from aegis_cluster.client.workflows import endings
 from aegis_cluster.storage.types import StoreLimits
 from aegis_cluster.testing import simulated
 from chaos.age.environment import DAY_S, Life
@@ -62,7 +63,7 @@ class Site:
 async def work(world, function, **options):
     tasks = TaskQueue("runs", **{"concurrency": 20, "ack_timeout": "2s", **options})
 
-    @tasks.task
+    @tasks.workflow
     async def run(number: int):
         return await function(tasks.current_job, number)
 
@@ -108,7 +109,7 @@ def test_a_worker_dies_between_the_retries_of_a_step():
             errors = []
             for _ in range(4):
                 try:
-                    return await job.step("call", flaky)
+                    return await job.using(max_deliveries=1).step("call", flaky)
                 except ConnectionRefusedError as error:
                     errors.append(error.errno)
                     await job.sleep("pause", 5)
@@ -186,7 +187,7 @@ def test_a_paused_worker_overlaps_with_its_successor():
         old.resume()
         await asyncio.sleep(20)
         await task.signal("end", "over")
-        assert await task.result() == "over"
+        assert await task.result(10) == "over"
         assert site.ran == ["first", "message"]
 
     play(test)
@@ -306,17 +307,20 @@ def test_a_signal_ends_a_race_against_a_long_step():
 def test_a_signal_comes_while_its_workflow_is_being_suspended():
     async def test(site):
         async def flow(job, _):
-            try:
-                return await job.wait_for("go")
-            finally:
-                if job.is_suspending:
-                    await site.note("leaving", 1)
+            return await job.wait_for("go")
 
-        site.start(flow)
-        task = await site.enqueue()
-        await site.until("leaving")
-        await task.signal("go", "in time")
-        assert (await task.result(10), site.ran) == ("in time", ["leaving"])
+        async def release_late(*given):
+            await site.note("leaving", 1)
+            await release(*given)
+
+        release = endings.release
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(endings, "release", release_late)
+            site.start(flow)
+            task = await site.enqueue()
+            await site.until("leaving")
+            await task.signal("go", "in time")
+            assert (await task.result(10), site.ran) == ("in time", ["leaving"])
 
     play(test)
 

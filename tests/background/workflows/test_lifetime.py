@@ -18,7 +18,7 @@ RETRIES = {"max_deliveries": 1, "retry_delay": 0}
 
 
 @pytest.mark.parametrize("dead_letter", [None, "dead"])
-def test_no_wait_counts_as_an_attempt_after_a_retry(dead_letter):
+def test_only_attempts_that_fail_in_a_row_count(dead_letter):
     async def test(site):
         fences = []
 
@@ -26,27 +26,27 @@ def test_no_wait_counts_as_an_attempt_after_a_retry(dead_letter):
             fences.append(job.lock.count)
             if len(fences) == 1:
                 raise Postpone(0.1)
-            for attempt in (1, 2, 3):
+            for turn in (1, 2, 3):
                 await job.wait_for("go")
                 await job.sleep("pause", 1)
-                if attempt not in site.ran:
+                if len(site.ran) < turn:
                     site.ran.append(job.delivery_count)
-                    assert attempt == 3
+                    assert turn == 3
 
         site.start(flow, dead_letter=dead_letter, **RETRIES)
         task = await site.enqueue()
-        for attempt in (1, 2, 3):
+        for turn in (1, 2, 3):
             await asyncio.sleep(3)
             status = await task.status()
-            assert (status.state, status.attempts) == ("waiting", attempt - 1)
+            assert (status.state, status.attempts, status.error) == ("waiting", 0, None)
             await task.signal("go")
-            assert (await task.wait(30)).attempts == attempt
+            assert (await task.wait(30)).attempts == 1
             await asyncio.sleep(3)
-            if attempt < 3 and not dead_letter:
+            if turn < 3 and not dead_letter:
                 (parked,) = await site.engine.persistent_subscription("runs", "workers").parked()
-                assert parked.delivery_count == attempt
-            assert await task.retry() == (attempt < 3)
-        assert site.ran == [1, 2, 3]
+                assert parked.delivery_count == 1
+            assert await task.retry() == (turn < 3)
+        assert site.ran == [1, 1, 1]
         assert fences == sorted(set(fences))
 
     play(test, nodes=1)
@@ -107,7 +107,7 @@ def test_a_run_whose_message_is_removed_expires_and_wakes_its_parent():
         await engine.create_topic("labels", partitions=1)
         labels = TaskQueue("labels")
 
-        @labels.task
+        @labels.workflow
         async def label() -> None:
             await labels.current_job.step("print", site.note, "print")
             await labels.current_job.sleep("drying", 120)
@@ -161,7 +161,7 @@ def test_a_child_outlives_a_parent_whose_result_is_kept_only_for_a_moment(monkey
         await site.engine.create_topic("children")
         children = TaskQueue("children")
 
-        @children.task
+        @children.workflow
         async def child() -> str:
             await children.current_job.sleep("pause", 20)
             return "done"
@@ -211,7 +211,7 @@ def test_runs_go_on_after_the_rollback_of_a_renamed_queue(ordered):
         def deployed(name):
             tasks = TaskQueue("runs", name, ordered=ordered, concurrency=5)
 
-            @tasks.task
+            @tasks.workflow
             async def run(number: int) -> None:
                 await tasks.current_job.step("charge", site.note, number)
                 await tasks.current_job.wait_for("approval")

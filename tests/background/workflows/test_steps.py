@@ -13,6 +13,7 @@ import pytest
 
 from aegis_cluster import (
     Misuse,
+    PermanentError,
     Postpone,
     SignalTimeout,
     StreamingEngine,
@@ -21,7 +22,6 @@ from aegis_cluster import (
     TaskQueue,
 )
 from aegis_cluster.cli.app import run
-from aegis_cluster.errors import CorruptRecord
 
 
 @dataclass
@@ -30,7 +30,7 @@ class Receipt:
     day: date
 
 
-class Declined(Exception):
+class Declined(PermanentError):
     def __init__(self, code):
         super().__init__(f"declined with {code}")
         self.code = code
@@ -71,7 +71,7 @@ def checkout_of(tasks, ran, *, blocks):
         address = job.wait_for("address", timeout="3d")
         return job.join([job.spawn(f"label-{n}", print_label, n, address) for n in (1, 2)])
 
-    return tasks.task(blocking_checkout if blocks else checkout)
+    return tasks.workflow(blocking_checkout if blocks else checkout)
 
 
 @pytest.mark.parametrize("blocks", [False, True])
@@ -110,7 +110,7 @@ def test_the_helper_crashes_at_every_step(aegis, tasks, ran, blocks):
 
 
 def test_the_helper_names_a_signal_that_never_comes(aegis, tasks):
-    @tasks.task
+    @tasks.workflow
     async def approve() -> None:
         await tasks.current_job.wait_for("approval")
 
@@ -134,7 +134,7 @@ def test_a_caught_failure_takes_the_same_branch_for_ever(aegis, tasks, ran):
         if len(ran) == 1:
             raise Declined(51)
 
-    @tasks.task
+    @tasks.workflow
     async def order() -> int:
         job = tasks.current_job
         try:
@@ -154,9 +154,9 @@ def test_an_uncaught_failure_is_retried_with_the_same_key(aegis, tasks, ran):
         ran.append(tasks.current_step.idempotency_key)
         await tasks.current_step.publish("events", len(ran))
         if len(ran) < 4:
-            raise Declined(91)
+            raise ConnectionError
 
-    @tasks.task
+    @tasks.workflow
     async def order() -> None:
         await tasks.current_job.step("first", ran.append, "first")
         await tasks.current_job.step("flaky", flaky)
@@ -196,18 +196,18 @@ def test_handlers_of_exceptions_do_not_see_a_suspension(aegis, tasks, ran, block
             job.step("clean-up", ran.append, "finally")
         return "done"
 
-    handle = tasks.task(blocking_order if blocks else order).enqueue_blocking()
+    handle = tasks.workflow(blocking_order if blocks else order).enqueue_blocking()
     aegis.advance("47h", tasks)
     assert ran == []
     aegis.advance("2h", tasks)
     assert (handle.result(0.1), ran) == ("done", ["finally"])
 
 
-def test_a_loop_repeats_a_name_only_with_the_same_arguments(aegis, tasks, ran):
+def test_each_use_of_a_name_is_a_step_of_its_own(aegis, tasks, ran):
     async def charge(amount: int) -> None:
         ran.append(tasks.current_step.idempotency_key)
 
-    @tasks.task
+    @tasks.workflow
     async def subscription() -> None:
         job = tasks.current_job
         for _ in range(3):
@@ -216,9 +216,8 @@ def test_a_loop_repeats_a_name_only_with_the_same_arguments(aegis, tasks, ran):
         await job.step("charge", charge, 6)
 
     handle = subscription.enqueue_blocking()
-    (error,) = aegis.advance("100d", tasks, allow_failures=True)
-    assert "used again with other arguments" in str(error)
-    assert (handle.status().state, len(ran), len(set(ran))) == ("failed", 3, 3)
+    aegis.advance("2161h", tasks)
+    assert (handle.status().state, len(ran), len(set(ran))) == ("succeeded", 4, 4)
 
 
 @pytest.mark.parametrize("how", ["gather", "group"])
@@ -228,12 +227,12 @@ def test_branches_run_beside_each_other(aegis, tasks, ran, how):
         ran.append(what)
         return what
 
-    @tasks.task
+    @tasks.workflow
     async def both() -> list[str]:
         job = tasks.current_job
 
         async def branch(name: str, days: int) -> str:
-            await asyncio.sleep(0.02 * days)
+            await asyncio.sleep(60 * days)
             await job.step(f"before-{name}", note, f"before {name}")
             await job.sleep(f"pause-{name}", f"{days}d")
             return await job.step(f"after-{name}", note, f"after {name}")
@@ -257,7 +256,7 @@ def test_a_timeout_around_a_step_stands(aegis, tasks, ran):
             await asyncio.Event().wait()
         return "slow"
 
-    @tasks.task
+    @tasks.workflow
     async def quote() -> str:
         job = tasks.current_job
         try:
@@ -277,7 +276,7 @@ def test_a_timeout_around_a_step_stands(aegis, tasks, ran):
 
 
 def test_the_first_of_two_waits_wins_for_ever(aegis, tasks):
-    @tasks.task
+    @tasks.workflow
     async def race() -> list[str]:
         job = tasks.current_job
         waits = [asyncio.create_task(job.wait_for(name)) for name in ("yes", "no")]
@@ -297,7 +296,7 @@ def test_the_first_of_two_waits_wins_for_ever(aegis, tasks):
 
 
 def test_signals_arrive_once_each_and_in_order(aegis, tasks):
-    @tasks.task
+    @tasks.workflow
     async def collect() -> list[Receipt]:
         return [await tasks.current_job.wait_for("paid", type=Receipt) for _ in range(3)]
 
@@ -312,13 +311,13 @@ def test_signals_arrive_once_each_and_in_order(aegis, tasks):
 
 
 def family_of(aegis, tasks, children, **options):
-    @children.task
+    @children.workflow
     async def child(fails: bool) -> str:
         if await children.current_job.wait_for("go") and fails:
             raise Declined(5)
         return "done"
 
-    @tasks.task
+    @tasks.workflow
     async def parent() -> list[str]:
         job = tasks.current_job
         return await job.join([await job.spawn("child", child.using(**options), fails=True)])
@@ -339,7 +338,6 @@ def test_every_end_of_a_child_wakes_its_parent(aegis, tasks, fate):
     elif fate == "cancelled":
         child.cancel()
     elif fate == "purged":
-        aegis.run_until_idle(children)
         queue.purge()
     elif fate == "deleted":
         aegis.engine.delete_topic("labels")
@@ -354,7 +352,8 @@ def test_every_end_of_a_child_wakes_its_parent(aegis, tasks, fate):
 
 def test_cancelling_reaches_the_children(aegis, tasks):
     parent, child = family_of(aegis, tasks, tasks)
-    assert parent.cancel()
+    assert parent.cancel(force=True)
+    aegis.run_until_idle(tasks)
     with pytest.raises(TaskCancelled):
         child.result(60)
 
@@ -381,7 +380,7 @@ def test_a_child_lives_as_long_as_its_parent(aegis):
     async def child() -> int:
         return 5
 
-    @tasks.task
+    @tasks.workflow
     async def parent() -> list[int]:
         job = tasks.current_job
         handle = await job.spawn("child", child)
@@ -418,59 +417,6 @@ def test_tasks_that_a_postponed_task_has_enqueued_by_id_stay_known(aegis, tasks,
     assert handle.result(0.1) == ran == ["charge", "review"]
 
 
-def deploy(aegis, ran, *steps):
-    """Return a queue whose workflow has these steps: names, with amounts and options."""
-    tasks = TaskQueue("orders", engine=aegis.engine)
-
-    async def charge(amount: int) -> None:
-        ran.append(amount)
-
-    @tasks.task
-    async def order() -> None:
-        for name, amount, options in steps:
-            with suppress(Exception):
-                await tasks.current_job.step(name, charge, amount, **options)
-        await tasks.current_job.wait_for("end")
-
-    return tasks, order
-
-
-@pytest.mark.parametrize(
-    ("steps", "charges", "error"),
-    [
-        ([("b", 2, {}), ("c", 3, {}), ("a", 1, {})], [1, 2, 3], ""),
-        ([("b", 2, {})], [1, 2], ""),
-        ([("pay", 1, {"renamed_from": "a"})], [1, 2], ""),
-        ([("again", 1, {"renamed_from": ()}), ("a", 1, {})], [1, 2, 1], ""),
-        ([("a", 1, {}), ("again", 1, {})], [1, 2, 1], ""),
-        ([("pay", 1, {})], [1, 2], "give renamed_from='a'"),
-        ([("a", 9, {})], [1, 2], "has other arguments"),
-    ],
-)
-def test_a_run_continues_in_new_code(aegis, ran, steps, charges, error):
-    old, order = deploy(aegis, ran, ("a", 1, {}), ("b", 2, {}))
-    handle = order.enqueue_blocking()
-    aegis.run_until_idle(old)
-    handle.signal("end")
-    aegis.run_until_idle(deploy(aegis, ran, *steps)[0], allow_failures=bool(error))
-    status = handle.status()
-    assert (ran, status.state) == (charges, "failed" if error else "succeeded")
-    if error:
-        assert error in status.error
-        assert handle.retry()
-        aegis.run_until_idle(old)
-        assert (ran, handle.status().state) == (charges, "succeeded")
-
-
-def test_old_code_finds_a_step_that_new_code_has_renamed(aegis, ran):
-    new, order = deploy(aegis, ran, ("pay", 1, {"renamed_from": "a"}))
-    handle = order.enqueue_blocking()
-    aegis.run_until_idle(new)
-    handle.signal("end")
-    aegis.run_until_idle(deploy(aegis, ran, ("a", 1, {}))[0])
-    assert (ran, handle.status().state) == ([1], "succeeded")
-
-
 def test_a_reset_repeats_no_step_that_is_still_kept(aegis, tasks, ran):
     handle = checkout_of(tasks, ran, blocks=False).enqueue_blocking(7)
     queue = aegis.engine.persistent_subscription("orders", "workers")
@@ -490,7 +436,7 @@ def test_a_full_history_is_refused_clearly(aegis, tasks, ran):
         ran.append("large")
         return "x" * 3_000_000
 
-    @tasks.task
+    @tasks.workflow
     async def hoard() -> None:
         for _ in range(4):
             await tasks.current_job.step("large", large)
@@ -505,17 +451,27 @@ def test_a_full_history_is_refused_clearly(aegis, tasks, ran):
     assert len(handle.steps()) == 4
 
 
+@pytest.mark.parametrize("wrong", ["soon", -1, "3000d", None, datetime(2030, 1, 1)])  # noqa: DTZ001
+def test_a_wrong_duration_halts_the_run(aegis, tasks, wrong):
+    @tasks.workflow
+    async def impatient() -> None:
+        with suppress(Exception):
+            await tasks.current_job.sleep("wrong", wrong)
+
+    handle = impatient.enqueue_blocking()
+    aegis.run_until_idle(tasks, allow_failures=True)
+    status = handle.status()
+    assert (status.state, status.attempts, status.error[:7]) == ("failed", 1, "Misuse:")
+
+
 def test_durations_take_every_form(aegis, tasks):
-    @tasks.task
+    @tasks.workflow
     async def patient() -> None:
         job = tasks.current_job
         for duration in (30, "30s", timedelta(seconds=30), datetime.now(UTC)):
             await job.sleep("pause", duration)
             with pytest.raises(SignalTimeout):
                 await job.wait_for("never", duration)
-        for wrong in ("soon", -1, "3000d", None):
-            with pytest.raises(Misuse):
-                await job.sleep("wrong", wrong)
 
     handle = patient.enqueue_blocking()
     aegis.advance("170s", tasks)
@@ -548,78 +504,18 @@ def test_the_commands_show_where_a_run_waits(aegis, tasks, ran, capsys):
     assert "no task" in says("signal", "orders:unknown", "address", code=1)
 
 
-def test_a_retry_passes_over_a_signal_of_another_type(aegis, tasks):
-    @tasks.task
+def test_a_signal_of_another_type_leaves_the_run_waiting(aegis, tasks, caplog):
+    @tasks.workflow
     async def votes() -> list[int]:
         return [await tasks.current_job.wait_for("vote", type=int) for _ in range(2)]
-
-    task = votes.enqueue_blocking()
-    task.signal("vote", "yes")
-    aegis.run_until_idle(tasks, allow_failures=True)
-    with pytest.raises(TaskFailed, match="Send one that fits"):
-        task.result()
-    task.signal("vote", 1)
-    task.retry()
-    aegis.run_until_idle(tasks)
-    assert task.status().waiting_reason == "It waits for the signal 'vote'."
-    task.signal("vote", 2)
-    aegis.run_until_idle(tasks)
-    assert task.result() == [1, 2]
-
-
-def test_a_caught_signal_of_another_type_is_received_once(aegis, tasks):
-    @tasks.task
-    async def votes() -> list[object]:
-        seen = []
-        for _ in range(3):
-            try:
-                seen.append(await tasks.current_job.wait_for("vote", type=int))
-            except CorruptRecord:
-                seen.append("invalid")
-        return seen
 
     task = votes.enqueue_blocking()
     for vote in ("yes", 1, "no"):
         task.signal("vote", vote)
         aegis.run_until_idle(tasks)
-    assert task.result() == ["invalid", 1, "invalid"]
-
-
-def test_a_received_signal_that_no_longer_fits_takes_no_other_branch(aegis, tasks, ran):
-    kind = str
-
-    @tasks.task
-    async def approve() -> None:
-        try:
-            await tasks.current_job.wait_for("approval", type=kind)
-        except CorruptRecord:
-            await tasks.current_job.step("refund", ran.append, "refund")
-        await tasks.current_job.sleep("pause", "1h")
-
-    task = approve.enqueue_blocking()
-    task.signal("approval", "yes")
+        assert task.status().waiting_reason == "It waits for the signal 'vote'."
+    assert "passes over a signal 'vote'" in caplog.text
+    task.signal("vote", 2)
     aegis.run_until_idle(tasks)
-    kind = int
-    aegis.advance("2h", tasks, allow_failures=True)
-    with pytest.raises(TaskFailed, match="WorkflowChanged: This run has received the signal"):
-        task.result()
-    assert not ran
-
-
-@pytest.mark.parametrize("before", ["wait", "sleep"])
-def test_a_signal_that_only_newer_code_waits_for_wakes_the_run(aegis, tasks, before):
-    is_deployed = False
-
-    @tasks.task
-    async def approve() -> str:
-        job = tasks.current_job
-        if is_deployed:
-            return await job.wait_for("decision")
-        return await (job.wait_for("approval") if before == "wait" else job.sleep("pause", "9d"))
-
-    task = approve.enqueue_blocking()
-    aegis.run_until_idle(tasks)
-    is_deployed = True
-    task.signal("decision", "yes")
-    aegis.run_until_idle(tasks)
-    assert task.status().result == "yes"
+    assert task.result() == [1, 2]
+    assert "ended without receiving signals with the names 'vote'" in caplog.text

@@ -1,8 +1,10 @@
-"""Timeouts of asyncio and `finally` blocks around calls that suspend a workflow."""
+"""Timeouts around calls that suspend a workflow."""
 
 import asyncio
+import threading
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
+import anyio
 import pytest
 
 from aegis_cluster import TaskQueue
@@ -46,7 +48,12 @@ async def in_wait(work, seconds):
     return branch.result()
 
 
-FORMS = [in_block, in_stack, in_gather, in_wait, asyncio.wait_for]
+async def in_anyio(work, seconds):
+    with anyio.fail_after(seconds):
+        return await work
+
+
+FORMS = [in_block, in_stack, in_gather, in_wait, in_anyio, asyncio.wait_for]
 
 
 @pytest.mark.parametrize(
@@ -56,11 +63,11 @@ FORMS = [in_block, in_stack, in_gather, in_wait, asyncio.wait_for]
 def test_a_timeout_goes_on_while_its_workflow_is_suspended(aegis, tasks, within, call):
     late = []
 
-    @tasks.task
+    @tasks.workflow
     async def child() -> None:
         await tasks.current_job.sleep("long", "3d")
 
-    @tasks.task
+    @tasks.workflow
     async def order() -> str:
         job = tasks.current_job
         arguments = {"sleep": ("long", "3d"), "wait_for": ("answer",)}.get(call)
@@ -86,7 +93,7 @@ def test_a_timeout_goes_on_while_its_workflow_is_suspended(aegis, tasks, within,
 
 @pytest.mark.parametrize("within", [in_block, in_wait, asyncio.wait_for])
 def test_a_timeout_spans_its_waits_and_ends_with_its_block(aegis, tasks, within):
-    @tasks.task
+    @tasks.workflow
     async def order() -> list[int]:
         job = tasks.current_job
         days = []
@@ -110,7 +117,7 @@ def test_a_timeout_spans_its_waits_and_ends_with_its_block(aegis, tasks, within)
 
 
 def test_nested_timeouts_survive_a_crash_at_every_step(aegis, tasks):
-    @tasks.task
+    @tasks.workflow
     async def remind() -> int:
         job = tasks.current_job
         reminders = 0
@@ -129,7 +136,7 @@ def test_nested_timeouts_survive_a_crash_at_every_step(aegis, tasks):
 
 
 def test_a_timeout_fires_at_the_same_call_in_every_attempt(aegis, tasks):
-    @tasks.task
+    @tasks.workflow
     async def order() -> list[str]:
         job = tasks.current_job
         path = []
@@ -152,7 +159,7 @@ def test_a_timeout_fires_at_the_same_call_in_every_attempt(aegis, tasks):
 def test_a_time_limit_does_not_count_a_suspension(aegis):
     tasks = TaskQueue("orders", engine=aegis.engine, time_limit="1m", max_deliveries=1)
 
-    @tasks.task
+    @tasks.workflow
     async def order() -> str:
         await tasks.current_job.sleep("pause", "1d")
         return "done"
@@ -162,36 +169,89 @@ def test_a_time_limit_does_not_count_a_suspension(aegis):
     assert handle.result(0.1) == "done"
 
 
-@pytest.mark.parametrize("blocks", [False, True])
-def test_plain_code_in_finally_is_warned_of_once(aegis, tasks, caplog, blocks):
-    ran = []
+@pytest.mark.parametrize("within", [None, in_block, in_wait, in_anyio])
+@pytest.mark.parametrize(("hours", "expected"), [(23, "accepted"), (25, "lapsed")])
+def test_stored_times_decide_while_no_worker_runs(aegis, tasks, within, hours, expected):
+    @tasks.workflow
+    async def offer() -> str:
+        job = tasks.current_job
+        for _ in range(2):
+            with suppress(TimeoutError):
+                wait = job.wait_for("accept", None if within else "12h")
+                return await (within(wait, DAY / 2) if within else wait)
+        return "lapsed"
 
+    handle = offer.enqueue_blocking()
+    aegis.run_until_idle(tasks)
+    aegis.advance(f"{hours}h")
+    handle.signal("accept", "accepted")
+    aegis.advance("2h")
+    aegis.run_until_idle(tasks)
+    assert handle.result(0.1) == expected
+
+
+def test_a_step_has_its_whole_timeout_after_a_late_wake(aegis, tasks):
+    @tasks.workflow
+    async def order() -> list[int]:
+        job = tasks.current_job
+        times = [job.now()]
+        await job.sleep("pause", "1h")
+        times.append(job.now())
+        async with asyncio.timeout(600):
+            await job.step("first", int)
+            await job.step("second", int)
+        await job.sleep("pause", "1h")
+        return [round((time - times[0]).total_seconds() / 3600) for time in (*times, job.now())]
+
+    handle = order.enqueue_blocking()
+    aegis.run_until_idle(tasks)
+    aegis.advance("3d")
+    aegis.advance("61m", tasks)
+    assert handle.result(0.1) == [0, 1, 73]
+
+
+def test_a_timeout_that_has_begun_keeps_its_end_after_an_edit(aegis, tasks):
+    outer_s, inner_s = None, DAY
+
+    @tasks.workflow
+    async def order() -> str:
+        async with asyncio.timeout(outer_s):
+            with suppress(TimeoutError):
+                await in_block(tasks.current_job.wait_for("answer"), inner_s)
+        return "late"
+
+    first = order.enqueue_blocking()
+    aegis.advance("1h", tasks)
+    inner_s = 9 * DAY
+    first.signal("wake")
+    aegis.advance("24h", tasks)
+    assert first.result(0.1) == "late"
+    second = order.enqueue_blocking()
+    aegis.advance("1h", tasks)
+    outer_s = 20 * DAY
+    aegis.advance("216h", tasks)
+    assert second.result(0.1) == "late"
+
+
+def test_the_next_step_waits_for_the_thread_of_one_that_has_timed_out(aegis, tasks):
+    ledger = []
+    has_timed_out = threading.Event()
+
+    def charge() -> None:
+        has_timed_out.wait(60)
+        ledger.append("charged")
+
+    @tasks.workflow
     async def order() -> None:
         job = tasks.current_job
-        try:
-            try:
-                try:
-                    for _ in range(2):
-                        await job.sleep("pause", "1d")
-                finally:
-                    ran.append("plain")
-            finally:
-                if not job.is_suspending:
-                    ran.append("guarded")
-        finally:
-            await job.step("clean-up", ran.append, "end")
+        charging = asyncio.create_task(job.step("charge", charge))
+        await job.step("beside", int)
+        charging.cancel()
+        voiding = asyncio.create_task(job.step("void", ledger.append, "voided"))
+        await asyncio.sleep(0.2)
+        has_timed_out.set()
+        await voiding
 
-    def blocking_order() -> None:
-        job = tasks.current_blocking_job
-        try:
-            for _ in range(2):
-                job.sleep("pause", "1d")
-        finally:
-            ran.append("plain")
-
-    tasks.task(blocking_order if blocks else order).enqueue_blocking()
-    aegis.advance("49h", tasks)
-    (warning,) = [text for text in caplog.messages if "`finally` block" in text]
-    assert __file__ in warning
-    assert "job.is_suspending" in warning
-    assert ran == ["plain"] * 3 + ([] if blocks else ["guarded", "end"])
+    order.enqueue_blocking()
+    aegis.run_until_idle(tasks)
+    assert ledger == ["charged", "voided"]

@@ -64,12 +64,12 @@ def test_a_workflow_repeats_no_step_after_a_restore(orders, whole):
     def application(topic, engine):
         tasks = TaskQueue(topic, engine=engine, concurrency=3)
 
-        @tasks.task
+        @tasks.workflow
         def label(waits: bool) -> str:
             tasks.current_blocking_job.step("print", ran.append, "print")
             return tasks.current_blocking_job.wait_for("go") if waits else "quick"
 
-        @tasks.task
+        @tasks.workflow
         def checkout() -> list[str]:
             job = tasks.current_blocking_job
             job.step("charge", ran.append, "charge")

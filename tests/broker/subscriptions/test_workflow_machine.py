@@ -24,6 +24,7 @@ from aegis_cluster.wire.messages.workflows import (
     Enqueue,
     Entry,
     EntryKind,
+    EntryState,
     HeldTask,
     HistoryWrite,
     Mail,
@@ -58,6 +59,7 @@ class Cluster:
     has_lost = False
 
     def __init__(self, seed):
+        self.received = set()
         self.rng = random.Random(seed)
         self.now_ms = 10**6
         self.table = TaskTable(KEY, LOG)
@@ -129,8 +131,8 @@ class Cluster:
     def held(self, task):
         return HeldTask(task.key, *task.position, task.attempts)
 
-    def write(self, task, entry, *mail):
-        write = HistoryWrite(self.held(task), task.attempts, self.number, (entry,), mail)
+    def write(self, task, entry, *mail, continues=False):
+        write = HistoryWrite(self.held(task), task.attempts, self.number, (entry,), mail, continues)
         for _ in range(self.rng.choice((1, 2))):
             self.decide(lambda _, machine: machine.record(write))
         task.entries.append(entry.name)
@@ -168,6 +170,20 @@ class Cluster:
     def cancel(self):
         if task := self.any_task("waiting", "running"):
             self.decide(lambda tasks, _: tasks.end(key_at(*task.position), State.CANCELLED))
+
+    def begin_again(self):
+        task = self.any_task("running")
+        if task is None or any(child.parent is task for child in self.tasks):
+            return
+        signals = [name for name in task.entries if name.startswith("signal")]
+        if unreceived := [name for name in signals if name not in self.received]:
+            self.received.add(unreceived[0])
+            self.write(task, Entry(EntryKind.WAIT, unreceived[0], signal="id"))
+        self.number += 1
+        self.write(task, Entry(EntryKind.TIMER, "start"), continues=True)
+        task.entries = [*signals, "start"]
+        waiting = [e.name for e in self.history(task) if e.state is EntryState.DONE]
+        assert waiting == [*unreceived[1:], "start"], "a signal is lost, or comes again"
 
     def retry(self):
         if task := self.any_task("failed"):
@@ -248,7 +264,7 @@ WEIGHTS = {
     Cluster.enqueue: 2, Cluster.begin: 6, Cluster.step: 5, Cluster.spawn: 4, Cluster.signal: 3,
     Cluster.finish: 5, Cluster.cancel: 1, Cluster.retry: 2, Cluster.deliver_notes: 4,
     Cluster.place: 3, Cluster.review: 3, Cluster.flush: 2, Cluster.load_snapshot: 1,
-    Cluster.pass_a_month: 1,
+    Cluster.pass_a_month: 1, Cluster.begin_again: 3,
 }  # fmt: skip
 
 

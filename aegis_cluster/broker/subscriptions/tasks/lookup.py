@@ -36,6 +36,9 @@ class Lookup:
         """False once a row may have been both written and flushed since the lookup began."""
         return table is self._table and table.flushed <= self._version
 
+    def has_begun(self, key: str) -> bool:
+        return self._table.workflows.has_begun(key)
+
     def rows_of(self, key: str) -> tuple[TaskRow, ...]:
         """Return the newest row of each slot, unless it is forgotten."""
         rows = [*self._rows.get(key, ()), *self._table.rows.get(key, ())]

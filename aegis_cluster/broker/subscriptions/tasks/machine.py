@@ -516,7 +516,8 @@ class TaskMachine:
         Returns the number of prefetched tasks that were not cancelled before.
         """
         for position in prefetched:
-            self.end(key_at(*position), State.CANCELLED)
+            if not self._table.workflows.has_begun(key_at(*position)):
+                self.end(key_at(*position), State.CANCELLED)
         self.effects.cancelled += runs
         purged: dict[LogId, Ranges] = {}
         for log, first, end in runs:

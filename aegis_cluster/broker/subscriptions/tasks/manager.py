@@ -108,6 +108,10 @@ class TaskManager:
         """Have all workflows compared with their queue."""
         self.agenda.to_check = list(self.table.workflows.encoded)
 
+    def wake_held_workflows(self) -> None:
+        """Let a new worker try the runs that the code of the others does not fit."""
+        self.agenda.to_wake = list(self.table.workflows.held)
+
     def review_workflows(self, task_keys: Iterable[str]) -> None:
         """Note that the states of these tasks have changed."""
         for key in filter(None, map(self.table.workflows.key_of, task_keys)):
@@ -179,6 +183,8 @@ class TaskManager:
     def workflow_changed(self, key: str, workflow: Workflow | None, now_ms: int) -> None:
         """Set its timer, and notify a worker that waits for it."""
         self.agenda.schedule(key, None if workflow is None else workflow.timer)
+        if workflow is not None and workflow.must_cancel:
+            self.agenda.to_review[key] = None
         if workflow is not None and workflow.news and history_key(key) in self.watchers.by_key:
             self.watchers.notify(TaskView(history_key(key), State.UNKNOWN))
             self.watchers.flush(now_ms)
@@ -223,7 +229,8 @@ def view_of(key: str, status: TaskSnapshot, lookup: Lookup) -> TaskView:
     if status.implied is not None:
         implied = status.implied.row()
         rows = (*(row for row in rows if row.slot != implied.slot), implied)
-    return TaskView(key, status.state, rows, status.attempts, status.worker, status.started_ms)
+    ran = status.attempts, status.worker, status.started_ms
+    return TaskView(key, status.state, rows, *ran, lookup.has_begun(key))
 
 
 def confirmation_of(view: TaskView, dispatcher: TaskDispatcher | None, now_ms: int) -> EndTaskReply:

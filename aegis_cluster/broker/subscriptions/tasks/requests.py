@@ -296,7 +296,13 @@ class TaskRequests:
         self.check_keys(request, [request.task])
 
         def end(lookup: Lookup) -> None:
+            may_ask = request.cleans_up and State(request.state) is State.CANCELLED
+            asked = self._ask_to_cancel(coordinator, manager, [request.task] if may_ask else [])
             machine = manager.machine(coordinator.deliveries_of(manager), lookup)
+            if asked:
+                view = view_of(request.task, machine.status(request.task), lookup)
+                manager.answer(exchange, messages.EndTaskReply(view))
+                return
             status = machine.end(request.task, State(request.state))
             view = view_of(request.task, status, lookup)
             coordinator.apply_effects(manager, machine.effects)
@@ -312,10 +318,11 @@ class TaskRequests:
         self.check_keys(request, request.keys)
 
         def cancel(lookup: Lookup) -> None:
+            may_ask = request.keys if request.cleans_up else ()
+            asked = self._ask_to_cancel(coordinator, manager, may_ask)
             machine = manager.machine(coordinator.deliveries_of(manager), lookup)
-            views = [
-                view_of(key, machine.end(key, State.CANCELLED), lookup) for key in request.keys
-            ]
+            keys = [key for key in request.keys if key not in asked]
+            views = [view_of(key, machine.end(key, State.CANCELLED), lookup) for key in keys]
             coordinator.apply_effects(manager, machine.effects)
             coordinator.serve_tasks(manager)
             dispatcher = coordinator.dispatcher_of(manager)
@@ -332,13 +339,24 @@ class TaskRequests:
             manager.answer(
                 exchange,
                 messages.CancelledTasks(
-                    count=len(machine.effects.records),
+                    count=len(machine.effects.records) + sum(asked.values()),
                     placed=tuple(placed),
                     unconfirmed=tuple(unconfirmed),
                 ),
             )
 
         self.with_rows(exchange, coordinator, manager, request.keys, cancel)
+
+    def _ask_to_cancel(
+        self, coordinator: SubscriptionCoordinator, manager: TaskManager, keys: Sequence[str]
+    ) -> dict[str, bool]:
+        """Return the workflows that clean up first, with whether they were asked only now."""
+        if not (keys and manager.table.workflows):
+            return {}
+        machine = self.keeper.machine(coordinator, manager, manager.lookup(()))
+        answers = {key: machine.ask_to_cancel(key) for key in keys}
+        self.keeper.apply(coordinator, manager, machine)
+        return {key: is_new for key, is_new in answers.items() if is_new is not None}
 
     def _resolve(self, exchange: Exchange, request: messages.ResolveTask) -> None:
         coordinator, manager = self.manager_for(request)

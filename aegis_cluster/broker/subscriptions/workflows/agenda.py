@@ -31,8 +31,17 @@ class TimerClock:
     def now(self) -> int:
         return self._time.now()
 
+    @property
+    def workflow_ms(self) -> int:
+        """The time that histories have, and workflows see."""
+        return self.now() + self.skipped_ms
+
     def age_of(self, time_ms: int) -> int:
         return self._time.age(time_ms)
+
+    def jumps_since(self, time_ms: int) -> int:
+        """Return by how much the log's clock has jumped since, beyond the time that has passed."""
+        return max(0, self.now() - time_ms - self.age_of(time_ms))
 
     def start(self, for_ms: int) -> Timer:
         return Timer(self.now(), for_ms + self.skipped_ms)
@@ -49,6 +58,8 @@ class Agenda:
         self._timers: Deadlines[str] = Deadlines()
         self.to_check: list[str] = list(workflows.encoded)
         """Workflows to compare with the queue, which needs no disk."""
+        self.to_wake: list[str] = []
+        """Held workflows that a new worker may fit."""
         self.to_review: dict[str, None] = {}
         """Workflows whose records have to be looked up."""
         self.is_reviewing = False
@@ -65,7 +76,7 @@ class Agenda:
 
     @property
     def _now_ms(self) -> int:
-        return self.clock.now() + self.clock.skipped_ms
+        return self.clock.workflow_ms
 
     def schedule(self, key: str, timer: Timer | None) -> None:
         if timer is None:
@@ -86,5 +97,5 @@ class Agenda:
 
     @property
     def _timers_in_ms(self) -> float:
-        first_ms = self._timers.first
+        first_ms = 0 if self.to_wake else self._timers.first
         return math.inf if first_ms is None else max(0, first_ms - self._now_ms)

@@ -11,6 +11,8 @@ from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from aegis_cluster.broker.subscriptions.workflows import mail, suspending
 from aegis_cluster.broker.subscriptions.workflows.machine import (
     Incomplete,
@@ -114,7 +116,7 @@ class WorkflowKeeper:
             if (
                 tasks.is_unfinished(workflow.task_key) == has_ended
                 or (has_ended and not workflow.parents and workflow.timer is None)
-                or workflow.is_orphaned
+                or workflow.must_cancel
                 or any(is_deleted(parent.address.log) for parent in workflow.parents)
             ):
                 agenda.to_review[key] = None
@@ -129,8 +131,11 @@ class WorkflowKeeper:
         queue = coordinator.queue_of(manager)
         if queue is not None and not queue.dispatcher.takes_returns:
             return
-        due = []
-        for key in agenda.take_due(WOKEN_AT_ONCE):
+        workflows = manager.table.workflows
+        keys = [key for key in agenda.to_wake[-WOKEN_AT_ONCE:] if key in workflows.held]
+        del agenda.to_wake[-WOKEN_AT_ONCE:]
+        due = [replace(held, holds=0) for held in filter(None, map(workflows.get, keys))]
+        for key in agenda.take_due(0 if due else WOKEN_AT_ONCE):
             workflow = manager.table.workflows.get(key)
             if workflow is None or workflow.timer is None:
                 continue

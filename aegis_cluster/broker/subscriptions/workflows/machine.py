@@ -43,6 +43,7 @@ from aegis_cluster.wire.messages.tasks import (
     position_in,
 )
 from aegis_cluster.wire.messages.workflows import (
+    CANCEL_SIGNAL,
     ENTRY,
     NEWS,
     Address,
@@ -50,10 +51,12 @@ from aegis_cluster.wire.messages.workflows import (
     Enqueue,
     Entry,
     EntryKind,
+    EntryState,
     Mail,
     Parent,
     Release,
     Report,
+    Stamp,
     StoredEntry,
     too_long,
 )
@@ -73,6 +76,8 @@ if TYPE_CHECKING:
 
 SIGNALS_SHARE: Final = 0.9
 """Signals may fill so much of a history, so that the workflow can still end."""
+SIGNAL_IDS_KEPT: Final = 1_000
+"""A workflow that has continued still recognises the repeats of so many received signals."""
 TOO_LARGE: Final = "The history of the task did not fit the reply of its disk."
 _ENCODE: Final = msgspec.msgpack.Encoder().encode
 
@@ -106,6 +111,9 @@ class WorkflowMachine:
         self._clock = clock
         self._is_deleted = is_deleted
         self._now_ms = tasks.now_ms
+        self.time_ms = tasks.now_ms + clock.skipped_ms
+        """The time of new entries."""
+        self.skipped_ms = clock.jumps_since(0)
         self.effects = tasks.effects
         self.unclear: list[str] = []
         """The workflows that need a review once the effects are applied."""
@@ -130,11 +138,13 @@ class WorkflowMachine:
 
     def history(self, key: str) -> list[StoredEntry]:
         """Return the entries that were stored before this decision. Raises as `_records`."""
+        clock = self._clock
         return [
             StoredEntry(
                 record.entry or b"",
                 record.written_ms,
-                self._clock.left_ms(Timer(record.written_ms, record.timer_ms)),
+                clock.left_ms(Timer(record.written_ms, record.timer_ms)),
+                clock.jumps_since(record.written_ms),
             )
             for record in self._records(key)
         ]
@@ -172,6 +182,7 @@ class WorkflowMachine:
         workflow.entries = len(records)
         workflow.size = sum(ROW_BYTES + len(record.entry or b"") for record in records)
         workflow.news = sum(entry.kind in NEWS for entry in entries)
+        workflow.cleans_up = any(map(Stamp.of, entries))
         self._adopt(workflow, entries)
 
     def _rewrite(self, records: Iterable[HistoryRecord], keep_ms: int) -> None:
@@ -179,11 +190,10 @@ class WorkflowMachine:
             replace(record, time_ms=self._now_ms, keep_ms=keep_ms) for record in records
         ]
 
-    def _append(self, workflow: Workflow, entry: Entry, data: bytes) -> None:
-        timer_ms = 0 if entry.timer_ms is None else self._clock.start(entry.timer_ms).for_ms
+    def _append(self, workflow: Workflow, entry: Entry, data: bytes, time_ms: int = 0) -> None:
         kept = (history_key(workflow.key), self._now_ms, TASK_KEPT_MS_MAX)
-        record = HistoryRecord(*kept, workflow.entries, data, self._now_ms, timer_ms)
-        self.effects.records.append(record)
+        times = (time_ms or self.time_ms, entry.timer_ms or 0)
+        self.effects.records.append(HistoryRecord(*kept, workflow.entries, data, *times))
         workflow.entries += 1
         workflow.size += ROW_BYTES + len(data)
         workflow.news += entry.kind in NEWS
@@ -197,7 +207,7 @@ class WorkflowMachine:
 
     # ---- workers
 
-    def open(self, task: HeldTask, *, begins: bool) -> Workflow:
+    def open(self, task: HeldTask, *, begins: bool, cleans_up: bool = False) -> Workflow:
         """Keep the history of a task that a worker holds. Raises as `_records` and `_new`."""
         self._records(task.key)
         position = (task.log, task.offset)
@@ -209,6 +219,7 @@ class WorkflowMachine:
             workflow.position = position
             self._keep_name(workflow)
         workflow.has_begun |= begins
+        workflow.cleans_up = cleans_up if begins else workflow.cleans_up
         workflow.end_suspension()
         workflow.timer = None  # its worker lets it expire from now on
         if workflow != self._table.workflows.get(task.key):
@@ -220,7 +231,7 @@ class WorkflowMachine:
     def record(self, write: HistoryWrite) -> Workflow:
         """Store a write of the worker that holds the task, unless it is a repeat.
 
-        Raises `LockLost` and `MessageTooLarge`.
+        Raises `LockLost` and `MessageTooLarge`. One that continues the run raises as `_records`.
         """
         workflow = self._get(write.task.key)
         if workflow is None or workflow.position != write.task[1:3] or not workflow.has_history:
@@ -229,7 +240,9 @@ class WorkflowMachine:
         if is_repeat or not write.entries:
             return workflow
         encoded = [_ENCODE(entry) for entry in write.entries]
-        if not self._fits(workflow, encoded):
+        if write.continues:
+            self._begin_again(workflow)
+        elif not self._fits(workflow, encoded):
             raise MessageTooLarge(too_long(workflow.entries, workflow.size))
         workflow.writer = write.writer
         workflow.written = write.number
@@ -240,6 +253,32 @@ class WorkflowMachine:
         if write.mail:
             self._post(workflow, write)
         return workflow
+
+    def _begin_again(self, workflow: Workflow) -> None:
+        """Empty a history, but for its unreceived signals and the IDs of the latest others."""
+        records = self._records(workflow.key)
+        entries = self._entries(workflow.key)
+        self._release(workflow, entries, cancels=False)
+        received = {(entry.name, entry.signal) for entry in entries if entry.kind is EntryKind.WAIT}
+        waiting = []
+        known = []
+        for entry, record in zip(entries, records, strict=True):
+            if entry.kind is not EntryKind.SIGNAL:
+                continue
+            if entry.state is EntryState.DONE and (entry.name, entry.signal) not in received:
+                waiting.append((entry, record))
+            else:
+                known.append((replace(entry, state=EntryState.ABANDONED, value=b""), record))
+        workflow.entries = workflow.size = workflow.news = 0
+        for entry, record in (*known[-SIGNAL_IDS_KEPT:], *waiting):
+            self._append(workflow, entry, _ENCODE(entry), record.written_ms)
+        self._rewrite([replace(old, entry=b"") for old in records[workflow.entries + 1 :]], 1)
+
+    def _release(self, workflow: Workflow, entries: Sequence[Entry], *, cancels: bool) -> None:
+        children = dict.fromkeys(_children_in(entries, EntryKind.SPAWN, EntryKind.KEEP))
+        for topic, log, keys in _by_topic(children):
+            release = Release(keys, self._address_of(workflow), cancels)
+            self.effects.mail.append(Mail(topic, log, release))
 
     def _post(self, workflow: Workflow, write: HistoryWrite) -> None:
         spawned = set(_children_in(write.entries, EntryKind.SPAWN))
@@ -316,6 +355,29 @@ class WorkflowMachine:
         self.unclear.append(key)
         return True
 
+    def ask_to_cancel(self, task_key: str) -> bool | None:
+        """Let an unfinished workflow clean up before it is cancelled. Returns whether that is news
+        to it; None if it cannot."""
+        key = self._table.workflows.key_of(task_key)
+        workflow = None if key is None else self._get(key)
+        if workflow is None or not self._can_clean_up(workflow):
+            return None
+        is_new = not workflow.is_cancelling
+        self._signal_cancellation(workflow)
+        return is_new
+
+    def _can_clean_up(self, workflow: Workflow) -> bool:
+        is_ready = workflow.cleans_up and workflow.has_begun and workflow.has_history
+        return is_ready and self._tasks.is_unfinished(workflow.task_key)
+
+    def _signal_cancellation(self, workflow: Workflow) -> None:
+        if not workflow.is_cancelling:
+            workflow.is_cancelling = True
+            entry = Entry(EntryKind.SIGNAL, CANCEL_SIGNAL, signal="cancel")
+            self._append(workflow, entry, _ENCODE(entry))
+            if workflow.suspension is not None:
+                self._wake(workflow)
+
     def _wake(self, workflow: Workflow) -> None:
         workflow.timer = Timer(0, 0)
 
@@ -359,7 +421,11 @@ class WorkflowMachine:
         had_spawned = Parent(address, joins=True) in child.parents
         child.parents = tuple([parent for parent in child.parents if parent.address != address])
         is_wanted = any(parent.joins for parent in child.parents)
-        child.is_orphaned |= cancels and had_spawned and not is_wanted
+        if cancels and had_spawned and not is_wanted:
+            if self._can_clean_up(child):
+                self._signal_cancellation(child)
+            else:
+                child.must_cancel = True
         self._put(child)
         self.unclear.append(key)
 
@@ -446,9 +512,9 @@ class WorkflowMachine:
             workflow.timer = workflow.timer if workflow.suspension else None
             self._report(workflow, State.WAITING)
         timer = workflow.timer
-        if workflow.is_orphaned:
+        if workflow.must_cancel:
             self._tasks.end(workflow.task_key, State.CANCELLED)
-            workflow.is_orphaned = False
+            workflow.must_cancel = False
         elif timer and not workflow.suspension and not self._clock.left_ms(timer):
             self._tasks.end(workflow.task_key, State.EXPIRED)
             workflow.timer = None
@@ -463,7 +529,7 @@ class WorkflowMachine:
         state = status.state
         workflow.end_suspension()
         workflow.timer = None
-        workflow.is_orphaned = False
+        workflow.must_cancel = False
         is_new = workflow.ending != (state.value, status.attempts)
         if is_new:
             workflow.ending = (state.value, status.attempts)
@@ -472,12 +538,9 @@ class WorkflowMachine:
             left_ms = outcome.keep_ms - self._clock.age_of(outcome.time_ms) if outcome else 0
             workflow.timer = self._clock.start(left_ms or TASK_KEPT_MS_MAX)
             return
-        entries = [ENTRY.decode(record.entry or b"") for record in records]
-        children = dict.fromkeys(_children_in(entries, EntryKind.SPAWN, EntryKind.KEEP))
-        cancels = state is not State.SUCCEEDED
-        for topic, log, keys in _by_topic(children if is_new else ()):
-            release = Release(keys, self._address_of(workflow), cancels)
-            self.effects.mail.append(Mail(topic, log, release))
+        if is_new:
+            entries = [ENTRY.decode(record.entry or b"") for record in records]
+            self._release(workflow, entries, cancels=state is not State.SUCCEEDED)
         keep_ms = max(1, self._tasks.result_ttl_ms)
         if workflow.parents:
             if outcome is not None and outcome.keep_ms < TASK_KEPT_MS_MAX:

@@ -5,6 +5,7 @@ The rule it protects: a worker reads or adds to a history only while its deliver
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.subscriptions.commands import key_of
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
     from aegis_cluster.broker.subscriptions.tasks.manager import TaskManager
     from aegis_cluster.broker.subscriptions.tasks.requests import TaskRequests
+    from aegis_cluster.broker.subscriptions.workflows.machine import WorkflowMachine
     from aegis_cluster.broker.subscriptions.workflows.table import Workflow
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.subscriptions import ConsumerRequest
@@ -131,7 +133,8 @@ class WorkflowRequests:
                     left -= sum([len(entry.data) for entry in history])
                     if history and left < 0:
                         raise Incomplete(TOO_LARGE)
-                    replies.append(_reply(machine.open(task, begins=begins), history))
+                    workflow = machine.open(task, begins=begins, cleans_up=request.cleans_up)
+                    replies.append(_reply(workflow, machine, history))
                 except Incomplete:
                     replies.append(WorkflowReply(is_cut=True))
                 except AegisError as error:
@@ -142,13 +145,30 @@ class WorkflowRequests:
         self._tasks.with_rows(exchange, coordinator, manager, keys, open_all, size)
 
     def _record(self, exchange: Exchange, request: messages.RecordSteps) -> None:
-        coordinator, live, manager = self._queue(request)
+        coordinator, _, manager = self._queue(request)
         writes = read_part(messages.WRITES, self._data(exchange))
+        record = partial(self._record_writes, exchange, request, writes)
+        if not any(write.continues for write in writes):
+            record(manager.lookup(()))
+        elif len(writes) > 1 or len(writes[0].entries) != 1:
+            raise PeerViolation("A continuation is one entry, in a request of its own.")
+        else:
+            keys = [history_key(writes[0].task.key)]
+            self._tasks.with_rows(exchange, coordinator, manager, keys, record, ALONE_BYTES)
+
+    def _record_writes(
+        self,
+        exchange: Exchange,
+        request: messages.RecordSteps,
+        writes: Sequence[messages.HistoryWrite],
+        lookup: Lookup,
+    ) -> None:
+        coordinator, live, manager = self._queue(request)
         manager.machine(None).check_capacity()
         is_full = manager.table.workflows.mail_size >= MAIL_BYTES_MAX
         if is_full and any(write.mail for write in writes):
             raise Throttled(f"The steps of {request.topic} send faster than their messages arrive.")
-        machine = self._keeper.machine(coordinator, manager, manager.lookup(()))
+        machine = self._keeper.machine(coordinator, manager, lookup)
         replies = []
         refused: dict[int, WorkflowReply] = {}
         for write in writes:
@@ -157,19 +177,20 @@ class WorkflowRequests:
                 # After a refusal, a later write would make a repeat of it look stored.
                 if write.writer not in refused:
                     self._check_write(exchange, request, write)
-                replies.append(refused.get(write.writer) or _reply(machine.record(write)))
+                reply = refused.get(write.writer) or _reply(machine.record(write), machine)
+                replies.append(reply)
             except (NotReady, PeerViolation):
                 raise
             except AegisError as error:
                 refused[write.writer] = _refusal(error)
                 replies.append(refused[write.writer])
         self._keeper.apply(coordinator, manager, machine)
-        reply = messages.WorkflowReplies(tuple(replies))
+        answer = messages.WorkflowReplies(tuple(replies))
         if machine.effects.records:
-            manager.answer(exchange, reply)
+            manager.answer(exchange, answer)
         else:  # no commit proves that this coordinator still leads
             coordinator.partition.after_read_index(
-                lambda: manager.answer(exchange, reply), exchange.refuse
+                lambda: manager.answer(exchange, answer), exchange.refuse
             )
 
     def _check_write(
@@ -298,8 +319,11 @@ def _check_lock(live: LiveSubscription, task: messages.HeldTask) -> None:
         raise LockLost("The task was cancelled.")
 
 
-def _reply(workflow: Workflow, history: Sequence[messages.StoredEntry] = ()) -> WorkflowReply:
-    return WorkflowReply(None, workflow.entries, workflow.size, workflow.news, tuple(history))
+def _reply(
+    workflow: Workflow, machine: WorkflowMachine, history: Sequence[messages.StoredEntry] = ()
+) -> WorkflowReply:
+    counts = workflow.entries, workflow.size, workflow.news
+    return WorkflowReply(None, *counts, tuple(history), False, machine.time_ms, machine.skipped_ms)
 
 
 def _refusal(error: AegisError) -> WorkflowReply:

@@ -10,8 +10,9 @@ arrives either prevents the suspension, or finds it and ends it.
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.concurrency.backoff import Backoff
 from aegis_cluster.broker.subscriptions.commands import (
     TRACKED,
     ReopenSpilled,
@@ -33,6 +34,9 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.subscriptions import SettleRange
     from aegis_cluster.wire.messages.tasks import Position
     from aegis_cluster.wire.messages.workflows import Suspend
+
+HOLDS: Final = Backoff(0.5, 86_400, jitter=0)
+"""The pauses of a held run begin short, since a worker with other code may run already."""
 
 
 def requested(
@@ -65,14 +69,16 @@ def suspend(
     for (log, offset), request in sorted(requests.items()):
         workflow = workflows.at((log, offset))
         assert workflow is not None
-        count, not_counted, _, label = state.of(log).open[offset]
-        is_replayed = state.of(log).is_replayed(offset)
-        workflow.uncounted = (workflow.uncounted if is_replayed else not_counted) + 1
+        count, _, _, label = state.of(log).open[offset]
+        workflow.uncounted = count  # it has come this far, so earlier failures no longer count
         workflow.end_suspension(state.key.name)
-        workflow.suspension = Suspension(
-            count, not_counted + 1, label, request.awaited, state.key.name
-        )
-        workflow.timer = None if request.wake_in_ms is None else clock.start(request.wake_in_ms)
+        workflow.suspension = Suspension(count, count, label, request.awaited, state.key.name)
+        wake_in_ms = request.wake_in_ms
+        if request.awaited.held:
+            wake_in_ms = round(HOLDS.pause_s(workflow.holds) * 1000)
+        workflow.timer = None if wake_in_ms is None else clock.start(wake_in_ms)
+        workflow.holds = workflow.holds + 1 if request.awaited.held else 0
+        workflow.must_cancel |= request.is_cancelled
         workflow.writer = 0
         effects.workflows[workflow.key] = workflow
         offsets[log].append(offset)

@@ -11,7 +11,7 @@ import msgspec
 
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.wire.messages.tasks import Position, State, is_position_key, key_at
-from aegis_cluster.wire.messages.workflows import ANY_SIGNAL, Awaited, Parent
+from aegis_cluster.wire.messages.workflows import ANY_SIGNAL, HELD, Awaited, Parent
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
@@ -38,12 +38,15 @@ class Suspension(msgspec.Struct, array_like=True, gc=False):
 
     def describe(self) -> str:
         awaited = self.awaited
+        if awaited.held:
+            return f"{HELD}{awaited.held.removesuffix('.')}"
         parts = [
             "a signal" if name == ANY_SIGNAL else f"the signal {name!r}" for name in awaited.signals
         ]
         parts += ["its children"] if awaited.children else []
         parts += [f"the end of the sleep {awaited.sleep!r}"] if awaited.sleep else []
-        return " or ".join(parts)
+        parts += [f"the next try of the step {awaited.step!r}"] if awaited.step else []
+        return " or ".join(parts) or "a timer"
 
 
 class Workflow(msgspec.Struct, array_like=True, gc=False):
@@ -56,9 +59,12 @@ class Workflow(msgspec.Struct, array_like=True, gc=False):
     writer, written: its last `HistoryWrite`.
     timer: wakes it if it is suspended. Otherwise it expires then, or its failure is forgotten.
     ending: the state in which it has ended or failed, and its attempts, as its parents know them.
-    is_orphaned: its parent was cancelled, so it has to be cancelled too.
+    must_cancel: its parent was cancelled, or it has cleaned up, so its task has to be cancelled.
     uncounted: its deliveries that were no attempts. The queue forgets that number at a replay.
     left_behind: its suspensions in queues that were renamed, to which a rollback may return.
+    cleans_up: its worker knows `CANCEL_SIGNAL`.
+    is_cancelling: its history has that signal.
+    holds: how often it was held in a row, since a new worker has come.
     """
 
     key: str
@@ -74,9 +80,12 @@ class Workflow(msgspec.Struct, array_like=True, gc=False):
     timer: Timer | None = None
     parents: tuple[Parent, ...] = ()
     ending: tuple[str, int] | None = None
-    is_orphaned: bool = False
+    must_cancel: bool = False
     uncounted: int = 0
     left_behind: tuple[Suspension, ...] = ()
+    cleans_up: bool = False
+    is_cancelling: bool = False
+    holds: int = 0
 
     def suspension_in(self, queue: str) -> Suspension | None:
         found = (each for each in (self.suspension, *self.left_behind) if each)
@@ -122,6 +131,8 @@ class Workflows:
         """By rising numbers."""
         self.mail_size = 0
         self.suspended = 0
+        self.held: dict[str, None] = {}
+        """The keys of those that wait for other code."""
 
     def __len__(self) -> int:
         return len(self.encoded)
@@ -134,6 +145,7 @@ class Workflows:
         copied.mail = dict(self.mail)
         copied.mail_size = self.mail_size
         copied.suspended = self.suspended
+        copied.held = dict(self.held)
         return copied
 
     def key_of(self, task_key: str) -> str | None:
@@ -152,6 +164,11 @@ class Workflows:
         workflow = self.get(task_key)
         return workflow is not None and workflow.has_begun
 
+    def begun_in(self, log: LogId) -> list[int]:
+        """Return the offsets of the unfinished workflows that have begun."""
+        offsets = (offset for span in self.needed.get(log, ()) for offset in range(*span))
+        return [offset for offset in offsets if self.has_begun(key_at(log, offset))]
+
     def uncounted(self, position: Position) -> int:
         workflow = self.at(position)
         return 0 if workflow is None else workflow.uncounted
@@ -165,6 +182,10 @@ class Workflows:
         else:
             self.encoded.pop(key, None)
         self.suspended += (new.suspension is not None) - (old.suspension is not None)
+        if new.suspension is not None and new.suspension.awaited.held:
+            self.held[key] = None
+        else:
+            self.held.pop(key, None)
         if (old.position, old.needs_message) == (new.position, new.needs_message):
             return
         if old.position is not None:
