@@ -47,8 +47,8 @@ class UnorderedEntries:
 
     def next_event(self, made: dict[Place, Call], now_ms: float) -> Event | None:
         """Return the next event for the calls that were made; None once there is none."""
-        for call in reversed(list(islice(reversed(made.values()), len(made) - self._seen))):
-            self._look_at(call, now_ms)
+        for new in reversed(list(islice(reversed(made.values()), len(made) - self._seen))):
+            self._look_at(new, now_ms)
         self._seen = len(made)
         while self._due:
             time_ms, _, event, call = self._due[0]
