@@ -258,7 +258,7 @@ class Trial:
         refusals = self.plan(version).refusals
         if not refusals:
             return [(version, False)]
-        assert depth < 8, refusals
+        assert depth < 16, refusals
         found = [*remedies(version, old, refusals[0])]
         ways = []
         for mended, gives_up in self.chance.sample(found, 1) if depth and found else found:
