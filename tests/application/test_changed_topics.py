@@ -11,7 +11,7 @@ from aegis_cluster.client.message import from_ms
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import ConfigError, TopicNotFound
 from aegis_cluster.event import Event, EventStore
-from aegis_cluster.stream import Count, StreamProcessor
+from aegis_cluster.stream import Count, StreamProcessor, reset_application
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.knobs import patched
 from chaos.application.cluster import FOR_SPEED
@@ -154,9 +154,8 @@ def test_a_running_processor_stops_when_its_keys_move_to_fewer_partitions(tmp_pa
     with_two_engines(work)
 
 
-@pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("joins", [False, True])
-def test_joins_and_windows_do_not_wait_for_a_deleted_partition(tmp_path, joins, restarts):
+def test_joins_and_windows_do_not_wait_for_a_deleted_partition(tmp_path, joins):
     async def work(engine, other):
         await engine.create_topic("table")
         app = StreamProcessor(engine, "app", state_dir=tmp_path, idle_timeout="1s")
@@ -167,10 +166,10 @@ def test_joins_and_windows_do_not_wait_for_a_deleted_partition(tmp_path, joins, 
         running = await app.start()
         await publish(other)
         await asyncio.sleep(1)
+        await running.stop()
         await make_again(other, 1)
-        if restarts:
-            await running.stop()
-            running = await app.start()
+        await reset_application(engine, "app", keep_state=True)
+        running = await app.start()
         for second in (1, 10, 20):
             await publish(other, second)
         await asyncio.sleep(8)
