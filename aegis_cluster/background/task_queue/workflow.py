@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import msgspec
@@ -24,6 +24,7 @@ from aegis_cluster.client.publish.delayed import DeliveryTime
 from aegis_cluster.client.tasks.planned import ExpectedTask
 from aegis_cluster.client.tasks.results import decode_value
 from aegis_cluster.client.tasks.signals import checked_name
+from aegis_cluster.client.workflows.ancestors import ANCESTORS_HEADER, blockers_of, lineage_of
 from aegis_cluster.client.workflows.bodies import BlockingBody
 from aegis_cluster.client.workflows.calls import Call, Decoded
 from aegis_cluster.client.workflows.endings import Continued
@@ -32,7 +33,6 @@ from aegis_cluster.client.workflows.keys import stable_key
 from aegis_cluster.errors import Misuse
 from aegis_cluster.limits import WORKFLOW_WAIT_MS_MAX
 from aegis_cluster.wire.messages.workflows import EntryKind
-from aegis_cluster.wire.payload import encode_key
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from aegis_cluster.background.task_queue.steps import Retries
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.client.subscriptions.persistent import LeasedMessage
+    from aegis_cluster.client.workflows.ancestors import Ancestor
     from aegis_cluster.client.workflows.bodies import Body
     from aegis_cluster.client.workflows.replay import Replay
     from aegis_cluster.engine import StreamingEngine
@@ -144,6 +145,7 @@ class Workflow:
 
         digest = Arguments(EntryKind.SPAWN, name, function, *given).digest
         encoded = function.signature.encode_arguments(*given)
+        encoded.headers[ANCESTORS_HEADER] = msgspec.json.encode(self._lineage).decode()
         work = SpawnWork(self._session, partial(function.plan_child, self._session, encoded))
         former = former_names(renamed_from)
         return Call(EntryKind.SPAWN, name, former, digest, work=work, decode=decode)
@@ -154,9 +156,11 @@ class Workflow:
             children = [self._children[handle.id] for handle in listed]
         except (AttributeError, KeyError):
             raise Misuse("join() takes a list of what spawn() has returned in this task.") from None
-        if self.replay.is_live:
-            for child in children:
-                self._check_can_end(child)
+        blockers = {
+            address: ids
+            for address, function in children
+            if (ids := blockers_of(self._lineage, id_of(address), function.key))
+        }
 
         def decode(results: list[bytes]) -> Decoded:
             signatures = (child.function.signature for child in children)
@@ -165,20 +169,11 @@ class Workflow:
 
         addresses = tuple([child.address for child in children])
         name = stable_key(*sorted(address.key for address in addresses))
-        return Call(EntryKind.JOIN, name, children=addresses, decode=decode)
+        return Call(EntryKind.JOIN, name, children=addresses, blockers=blockers, decode=decode)
 
-    def _check_can_end(self, child: Child) -> None:
-        message = self.setting.message
-        child_id = id_of(child.address)
-        if child_id == message.task_id:
-            raise Misuse(f"The task {child_id} joins itself. Give its child another id=.")
-        is_behind = self.setting.is_ordered and child.address.topic == message.topic
-        key, _ = encode_key(message.key)
-        if is_behind and key is not None and key == encode_key(child.function.key)[0]:
-            raise Misuse(
-                f"The child {child_id} has the key of its parent in an ordered queue, so each would"
-                " wait for the other. Give the child another key, or another queue."
-            )
+    @cached_property
+    def _lineage(self) -> list[Ancestor]:
+        return lineage_of(self.setting.message, is_ordered=self.setting.is_ordered)
 
     def continue_with(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NoReturn:
         call = self.setting.function.signature.encode_arguments(args, kwargs)

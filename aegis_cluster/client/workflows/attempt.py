@@ -19,6 +19,7 @@ from aegis_cluster.client.subscriptions.job_terms import PermanentError
 from aegis_cluster.client.subscriptions.postponing import Postpone
 from aegis_cluster.client.tasks.task import Task
 from aegis_cluster.client.workflows import failures
+from aegis_cluster.client.workflows.ancestors import check_can_end
 from aegis_cluster.client.workflows.calls import place_of
 from aegis_cluster.client.workflows.history import Event
 from aegis_cluster.client.workflows.keys import key_of
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 LINGER_S: Final = 1.0
 """A workflow stays in its worker for a timer of asyncio that ends so soon."""
 LINGER_MAX_S: Final = 10.0
+CHECK_AFTER_MS: Final = 1_000
 WATCH_AFTER_S: Final = 0.1
 """Signals are watched for beside a step that takes longer."""
 
@@ -315,12 +317,24 @@ class Attempt:
             for name, why in agenda.unfit.items():
                 log.warning("The task %s passes over a signal %r: %s", self._job, name, why)
             awaited = agenda.awaited(0 if info is None else info.identity)
-            raise Released(Suspend(journal.news, awaited, left_ms(first[0], journal.now_ms)))
+            wake_ms = min(first[0], await self._check_joins())
+            raise Released(Suspend(journal.news, awaited, left_ms(wake_ms, journal.now_ms)))
 
     # ---- children
 
     def _joins(self) -> list[Call]:
         return [call for call in self.run.agenda if call.kind is EntryKind.JOIN]
+
+    async def _check_joins(self) -> float:
+        """Raise `Misuse` for a join that can never end. Returns when to look again."""
+        again_ms = math.inf
+        for join in self._joins():
+            for child, blockers in (join.blockers or {}).items():
+                if child in self.run.agenda.missing_children(join):
+                    await check_can_end(self._session, failures.id_of(child), blockers)
+                    now_ms = self._journal.now_ms
+                    again_ms = now_ms + max(CHECK_AFTER_MS, now_ms - self._replay.reached_ms)
+        return again_ms
 
     async def _report_deleted_children(self) -> bool:
         """Make up the reports that cannot come, because the topics of their children are gone."""

@@ -62,6 +62,7 @@ class Call:
     arguments: their digest.
     for_ms, until_ms: when its timer ends, after a duration or at a time.
     children: those that it joins.
+    blockers: the tasks for which some of these have to wait; see `ancestors`.
     decode: converts what is stored of its outcome. Raises `CorruptRecord`.
     on_end: is called once it has its `value` or its `error`.
     """
@@ -73,6 +74,7 @@ class Call:
     for_ms: int | None = None
     until_ms: int | None = None
     children: tuple[Address, ...] = ()
+    blockers: dict[Address, list[str]] | None = None
     work: Work | None = None
     decode: Callable[[Any], Decoded] = Decoded
     on_end: Callable[[], object] = int

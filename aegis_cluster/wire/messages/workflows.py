@@ -20,6 +20,8 @@ from aegis_cluster.wire.protocol import Api
 WorkflowKey = Annotated[
     str, Meta(pattern=r"(?s)\A((0|[1-9][0-9]{0,17})\.(0|[1-9][0-9]{0,17})|#.{1,255})\Z")
 ]
+CHILDREN: Final = "its children"
+"""What a workflow waits for in a join."""
 HELD: Final = "code that fits it. "
 """What a held workflow waits for. The reason follows."""
 HELD_CHARS_MAX: Final = 600

@@ -232,7 +232,7 @@ def test_a_purge_spares_the_runs_that_have_begun(aegis, tasks, ran):
 
 @pytest.mark.parametrize(
     ("options", "says"),
-    [({"key": "acme"}, "has the key of its parent"), ({"id": "one"}, "joins itself"), ({}, "")],
+    [({"key": "acme"}, "has the key of orders:one"), ({"id": "one"}, "joins itself"), ({}, "")],
 )
 def test_a_join_that_can_never_end_is_refused(aegis, options, says):
     tasks = TaskQueue("orders", engine=aegis.engine, ordered=True)
@@ -251,6 +251,33 @@ def test_a_join_that_can_never_end_is_refused(aegis, options, says):
     status = handle.status()
     assert status.state == ("failed" if says else "succeeded")
     assert says in (status.error or "")
+
+
+@pytest.mark.parametrize("joins", [False, True])
+def test_a_grandchild_with_the_key_of_its_ancestor_is_refused_if_that_waits(aegis, joins):
+    tasks = TaskQueue("orders", engine=aegis.engine, ordered=True)
+
+    @tasks.task
+    def render() -> None:
+        pass
+
+    @tasks.workflow
+    async def chapter() -> None:
+        job = tasks.current_job
+        await job.join([await job.spawn("page", render.using(key="acme"))])
+
+    @tasks.workflow
+    async def report() -> None:
+        job = tasks.current_job
+        child = await job.spawn("chapter", chapter.using(id="chapter"))
+        await job.sleep("pause", "1m")
+        await job.join([child] * joins)
+
+    report.using(key="acme").enqueue_blocking()
+    aegis.advance("5m", tasks, allow_failures=True)
+    status = aegis.engine.task("orders:chapter").status()
+    assert status.state == ("failed" if joins else "succeeded")
+    assert ("each would wait for the other" in (status.error or "")) == joins
 
 
 def test_progress_is_reported_by_the_code_and_not_by_its_replay(aegis, tasks):

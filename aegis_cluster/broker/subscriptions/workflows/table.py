@@ -11,7 +11,7 @@ import msgspec
 
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.wire.messages.tasks import Position, State, is_position_key, key_at
-from aegis_cluster.wire.messages.workflows import ANY_SIGNAL, HELD, Awaited, Parent
+from aegis_cluster.wire.messages.workflows import ANY_SIGNAL, CHILDREN, HELD, Awaited, Parent
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
@@ -43,7 +43,7 @@ class Suspension(msgspec.Struct, array_like=True, gc=False):
         parts = [
             "a signal" if name == ANY_SIGNAL else f"the signal {name!r}" for name in awaited.signals
         ]
-        parts += ["its children"] if awaited.children else []
+        parts += [CHILDREN] if awaited.children else []
         parts += [f"the end of the sleep {awaited.sleep!r}"] if awaited.sleep else []
         parts += [f"the next try of the step {awaited.step!r}"] if awaited.step else []
         return " or ".join(parts) or "a timer"
