@@ -95,7 +95,9 @@ def test_a_cancelled_read_keeps_the_transaction_whole() -> None:
         settings = StreamingConfig()
 
         def __init__(self) -> None:
-            self.consumer = SimpleNamespace(delivery=DeliveryTracker())
+            delivery = DeliveryTracker()
+            buffer = SimpleNamespace(to_repeat=delivery.take_back)
+            self.consumer = SimpleNamespace(delivery=delivery, buffer=buffer)
             self.batches: asyncio.Queue[list[ReceivedMessage]] = asyncio.Queue()
 
         def subscribe(self, *_: Any, **__: Any) -> Feed:

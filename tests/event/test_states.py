@@ -146,7 +146,9 @@ def test_a_snapshot_from_other_attributes_or_upcasters_is_ignored(store_run: Run
 
         # Once the first events are hidden, the snapshot is the only source of the state.
         await store.configure("a", max_count=1)
-        assert (await with_factor(7).load_aggregate(Account, "a")).balance == 1200
+        assert (await with_factor(100).load_aggregate(Account, "a")).balance == 1200
+        with pytest.raises(Misuse, match="keep_snapshots="):
+            await with_factor(7).load_aggregate(Account, "a")
 
     store_run(work)
 

@@ -113,7 +113,7 @@ def test_golden_error_replies_can_be_read() -> None:
 
 def test_golden_hellos_can_be_read() -> None:
     """The hello of release 0.1 does not include the program version."""
-    old = golden.GOLDEN_HELLO._replace(newest=1, program="0.1.0")
+    old = golden.GOLDEN_HELLO._replace(newest=1, program="0.1")
     for name, hello in (("hello-v1", old), ("hello-v2", golden.GOLDEN_HELLO)):
         request = decode_request(parts_of(name))
         assert request.api == Api.HELLO
