@@ -161,7 +161,9 @@ def test_sighup_restarts_with_the_new_code_unless_that_cannot_be_loaded(site):
     assert [line["level"] for line in logged if "old code" in line["message"]] == ["error"]
     assert "Traceback" not in running.said
     if site.kind != "cdc":
-        assert [note for note in site.notes() if note != "1:dropped"] == ["1:1", "1:2", "2:3"]
+        rebuilt = ["2:dropped", "2:1", "2:2"] if site.kind == "project" else []
+        notes = [note for note in site.notes() if note != "1:dropped"]
+        assert notes == ["1:1", "1:2", *rebuilt, "2:3"]
 
 
 @pytest.mark.parametrize("kind", ["stream"])

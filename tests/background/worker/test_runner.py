@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from aegis_cluster.basics.concurrency import backoff
-from aegis_cluster.client.subscriptions import runner
+from aegis_cluster.client.subscriptions import job_terms, runner
 from aegis_cluster.client.subscriptions.job_terms import RunConfig
 from aegis_cluster.client.subscriptions.runner import WATCHER, Runner
 from aegis_cluster.client.subscriptions.settling import ACK, EXTEND
@@ -129,7 +129,7 @@ class Queue:
 
 @pytest.fixture(autouse=True)
 def _without_chance_and_locks(monkeypatch):
-    monkeypatch.setattr(runner, "Backoff", lambda *times: backoff.Backoff(*times, jitter=0))
+    monkeypatch.setattr(job_terms, "Backoff", lambda *times: backoff.Backoff(*times, jitter=0))
     monkeypatch.setattr(runner, "keep_locks", Mock())
 
 

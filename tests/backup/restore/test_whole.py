@@ -57,9 +57,8 @@ def queue_of(engine):
     return engine.persistent_subscription("jobs", "workers", ack_timeout="1h", max_deliveries=3)
 
 
-def member_of(engine):
-    options = {"start": "earliest", "delivery_mode": "exactly_once", "session_timeout": "10m"}
-    return engine.subscribe("jobs", group="readers", **options)
+def member_of(engine, **options):
+    return engine.subscribe("jobs", group="readers", session_timeout="10m", **options)
 
 
 class Life:
@@ -112,7 +111,7 @@ class Life:
 
     async def begin_transaction(self, stack):
         enter = stack.enter_async_context
-        member = await enter(member_of(self.engine))
+        member = await enter(member_of(self.engine, delivery_mode="exactly_once"))
         producer = await enter(self.engine.producer(transactional_id=self.name()))
         await member.poll(2, timeout=0.2)
         transaction = await enter(producer.transaction())
@@ -207,7 +206,7 @@ async def go_on(engine):
     seen["waiting"] = [(w.id, w.message) for w in await engine.list_waiting("orders")]
     seen["transactions"] = [(t.transactional_id, t.state) for t in await engine.list_transactions()]
     await engine.publish("jobs", "new")
-    async with member_of(engine) as member, queue_of(engine) as jobs:
+    async with member_of(engine, ack_mode="manual") as member, queue_of(engine) as jobs:
         seen["group"] = (await anext(aiter(member))).offset
         seen["parked"] = [(parked.offset, parked.reason) for parked in await jobs.parked()]
         seen["lag"] = await jobs.lag()
