@@ -10,11 +10,10 @@ from collections import Counter
 import pytest
 
 from aegis_cluster import TaskQueue
-from aegis_cluster.client.workflows.agenda import Agenda
 from aegis_cluster.client.workflows.history import History
 from aegis_cluster.client.workflows.replay import Replay
 from aegis_cluster.client.workflows.run import Run
-from aegis_cluster.wire.messages.workflows import CANCEL_SIGNAL, EntryKind
+from aegis_cluster.wire.messages.workflows import CANCEL_SIGNAL, EntryKind, Stamp
 from tests.background.workflows import programs
 from tests.background.workflows.memory import TOPIC, JumpingLoop, MemoryRun, now_ms, replace_cluster
 from tests.background.workflows.programs import World, bodies_in, body_of, node_of, queue_of
@@ -153,11 +152,7 @@ def timers_of_asyncio_are_not_stored(patch):
 
 
 def each_attempt_counts_tries_anew(patch):
-    right = Agenda.add
-    patch.setattr(Agenda, "add", lambda self, call: (vars_of(call), right(self, call)))
-
-    def vars_of(call):
-        call.failures = 0
+    patch.setattr(Stamp, "failures", 0)
 
 
 def a_received_signal_comes_again(patch):

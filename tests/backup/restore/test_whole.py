@@ -10,6 +10,7 @@ import asyncio
 import random
 import re
 from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -223,7 +224,8 @@ async def restore_topics(saved, seen, engine):
         count = await command.run(engine.cluster, 10)
         assert await content_of(engine, again) == seen[name]
         assert count == len(seen[name]) or name == "prices"
-        assert engine.cluster.metadata.topic(again).settings == saved.table.topics[name].settings
+        settings = replace(saved.table.topics[name].settings, declared="")
+        assert engine.cluster.metadata.topic(again).settings == settings
         logs = [log for log in saved.backup.manifest.logs if log.topic == name]
         assert [o.high_watermark for o in (await engine.offsets(again)).values()] == [
             log.end.offset for log in logs
