@@ -149,7 +149,7 @@ def test_the_overview_has_the_verdict_of_the_status_command(page, site, engine):
 def test_a_signal_is_checked_and_counts_once_if_its_reply_is_lost(page, engine):
     tasks = TaskQueue("votes", engine=engine)
 
-    @tasks.task
+    @tasks.workflow
     def count() -> list:
         job = tasks.current_blocking_job
         return [job.wait_for("vote"), job.wait_for("vote")]
@@ -212,14 +212,14 @@ def test_a_timeline_has_true_states_and_whole_results(page, engine):
     def pack() -> None:
         may_end.wait(WAIT_MAX_S)
 
-    @tasks.task
+    @tasks.workflow
     def travel() -> None:
         job = tasks.current_blocking_job
         job.step("plan", lambda: "x" * 30_000 + "the end")
         job.spawn("luggage", pack)
         job.wait_for("ticket")
 
-    @tasks.task
+    @tasks.workflow
     def stumble() -> None:
         job = tasks.current_blocking_job
         job.step("first", int)
