@@ -1,10 +1,12 @@
 """Calls that would lose a beginner's data in silence log a warning."""
 
 import asyncio
+from contextlib import nullcontext
 from datetime import UTC, datetime
 
 import pytest
 
+from aegis_cluster.errors import ConfigError
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.stream import StreamProcessor, Sum
 from aegis_cluster.testing import simulated
@@ -67,7 +69,7 @@ def test_events_between_subscribe_and_the_first_read(run, is_entered):
     ],
     ids=str,
 )
-def test_steps_that_are_added_twice(run, caplog, edit):
+def test_steps_that_are_added_twice(run, edit):
     def cell(processor, *, source="a", least=0, size="1m", field="total", sink="out", key="user"):
         large = processor.source(source).filter(lambda order: order["total"] > least)
         large.key_by(key).window(size, grace=0).aggregate(Sum(field)).sink(sink)
@@ -78,8 +80,8 @@ def test_steps_that_are_added_twice(run, caplog, edit):
         processor = StreamProcessor(engine, "sums")
         cell(processor)
         cell(processor, **edit)
-        async with await processor.start():
-            assert ("each result twice" in caplog.text) == (not edit)
+        with nullcontext() if edit else pytest.raises(ConfigError, match="each result twice"):
+            await (await processor.start()).stop()
 
     run(work)
 

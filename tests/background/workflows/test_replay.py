@@ -123,7 +123,10 @@ def changes_to_the_past(seed):
     return found
 
 
-@pytest.mark.parametrize("first", range(0, 200, SEEDS_OF_A_TEST))
+@pytest.mark.parametrize(
+    "first",
+    [0, 20, *(pytest.param(n, marks=pytest.mark.release) for n in range(40, 400, SEEDS_OF_A_TEST))],
+)
 @pytest.mark.parametrize("findings", [differences, changes_to_the_past])
 def test_generated_workflows(findings, first):
     for seed in range(first, first + SEEDS_OF_A_TEST):
