@@ -22,12 +22,11 @@ PACE_S = 0.0003
 """Each record takes this long, so that a kill interrupts work."""
 
 
-def counting(engine: StreamingEngine, directory: Path, *, pace_s: float = 0.0) -> StreamProcessor:
+def counting(engine: StreamingEngine, directory: Path) -> StreamProcessor:
     """The processor reads "in", and writes "out" and, for each record, "copies"."""
 
     def slowly(value: Any) -> Any:
-        if pace_s:
-            time.sleep(pace_s)
+        time.sleep(PACE_S)
         return value
 
     processor = StreamProcessor(
@@ -47,7 +46,7 @@ def counting(engine: StreamingEngine, directory: Path, *, pace_s: float = 0.0) -
 
 async def _main(directory: Path) -> None:
     async with StreamingEngine.open(directory / "data") as engine:
-        running = await counting(engine, directory, pace_s=PACE_S).start()
+        running = await counting(engine, directory).start()
         while running.stats.commits == 0:  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(0.01)
         sys.stdout.write("works\n")

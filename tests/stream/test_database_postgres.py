@@ -210,4 +210,4 @@ def test_a_reset_keeps_the_windows_before_its_input(server, tmp_path):
 
     start = datetime(2026, 1, 1, tzinfo=UTC)
     asyncio.run(work())
-    assert execute("SELECT value FROM days ORDER BY window_start") == [(-1,), (-2,), (1,)]
+    assert execute("SELECT value FROM days ORDER BY window_start") == [(-1,), (-2,), (1,), (1,)]

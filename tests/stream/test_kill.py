@@ -103,7 +103,7 @@ def test_a_program_that_ends_early_loses_and_repeats_no_record(tmp_path: Path, e
 
     async def work() -> None:
         async with StreamingEngine.open(tmp_path / "data") as engine:
-            running = await counting(engine, tmp_path, pace_s=0.0003).start()
+            running = await counting(engine, tmp_path).start()
             while running.stats.commits == 0:  # noqa: ASYNC110 - there is no event for it
                 await asyncio.sleep(0.01)
             await asyncio.sleep(rng.uniform(0.0, 0.2))

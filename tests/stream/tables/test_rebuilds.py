@@ -59,11 +59,10 @@ def connector(shop, **options):
 
     async def connected():
         source = SQLiteSource(shop.directory / "shop.db")
-        async with (
-            StreamingEngine.connect(shop.bootstrap) as engine,
-            CDCEngine(engine, source, topic=TopicConfig(1), **options),
-        ):
-            await is_done.wait()
+        async with StreamingEngine.connect(shop.bootstrap) as engine:
+            topic = None if "shop" in await engine.list_topics() else TopicConfig(1)
+            async with CDCEngine(engine, source, topic=topic, **options):
+                await is_done.wait()
 
     is_done, program = asyncio.Event(), shop.world.program("connector")
     task = program.start(connected())
