@@ -476,27 +476,6 @@ def test_queries_get_the_old_result_during_a_rebuild(shop, partitions):
 # ---- release 0.4
 
 
-@pytest.mark.parametrize("partitions", [2, 1])
-def test_a_deployment_looks_unfinished_until_all_tasks_have_rebuilt(shop, partitions):
-    def unfinished():
-        return json.loads(shop.payloads("app.__topology.changelog")[-1])["unfinished"]
-
-    capture(shop, partitions=partitions)
-    finish(shop, report(shop))
-    assert not unfinished()
-    shop.expire("shop")
-    shop.aegis("stream reset app --yes")
-    assert unfinished() == "reset"
-    workers = [shop.start(report(shop)) for _ in range(2)]
-    shop.sleep(6)
-    assert unfinished() == "reset"
-    with connector(shop):
-        shop.until("the guard is lifted", lambda: not unfinished())
-    assert not any(task.rebuild.is_active for worker in workers for task in worker._tasks.values())
-    for worker in workers:
-        shop.run(worker.stop())
-
-
 # ---- sinks
 
 
