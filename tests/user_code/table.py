@@ -71,13 +71,14 @@ EXEMPT = {
         OutboxTask StreamingEngine.task TaskFunction.enqueue_blocking TaskFunction.handle_blocking
         TaskFunction.outbox_task release_column BlockingTaskHandle.signal Step.enqueue Step.publish
         Sandbox.run_with_crashes *TaskJob.join *TaskJob.sleep *TaskJob.spawn *TaskJob.wait_for
-        MySQLSource.check PostgresSource.check SQLiteSource.check planners_of
+        *TaskJob.continue_with
+        MySQLSource.check PostgresSource.check SQLiteSource.check planners_of ProcessorSettings
     """,
     "It passes its arguments to the call of `LeasedMessage`, or runs parts as `advance` does.": """
         *TaskJob.ack *TaskJob.progress Sandbox.run_with_crashes_async
     """,
     "It takes only a function, and `Worker`'s handler calls that; see test_task_queue.py.": """
-        TaskQueue.task
+        TaskQueue.task TaskQueue.workflow
     """,
     "Its argument is a class, a coroutine, a service, or a message that stands for a position.": """
         ChangeSubscription.ack Sandbox.advance_async Sandbox.run_until_idle_async

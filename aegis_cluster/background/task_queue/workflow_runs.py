@@ -48,6 +48,7 @@ class Code:
     ) -> None:
         self._setting = setting
         self._first_call = first_call
+        self._module = setting.function.__module__ or ""
         if history.start is not None and history.start.stamp is not None:
             time_ms = history.start.stamp.time_ms
         elif history.events:  # release 0.7 has not stored when the run began
@@ -58,7 +59,7 @@ class Code:
         self.is_halted = False
 
     async def run(self, next_event: Callable[[], Awaitable[object]]) -> None:
-        body = AsyncBody(self.replay, self._setting.function.__module__)
+        body = AsyncBody(self.replay, self._module)
         try:
             self.ending = await body.run(self._function(body), next_event)
         except BaseException as error:
@@ -68,7 +69,7 @@ class Code:
         self._check_end()
 
     def run_blocking(self, next_event: Callable[[], object]) -> None:
-        body = BlockingBody(self.replay, self._setting.function.__module__)
+        body = BlockingBody(self.replay, self._module)
         try:
             self.ending = body.run(self._function(body), next_event)
         except BaseException as error:  # noqa: BLE001 - it is the ending

@@ -99,9 +99,11 @@ def results(steps, *values):
 
 def test_a_key_is_the_same_text_for_a_publisher_and_a_sink():
     sent = results(lambda rows: rows.key_by(lambda value: value), *VALUES)
-    assert [encode_key(message.key) for message in sent] == list(map(encode_key, VALUES))
+    # Equal numbers are one key, so a decimal loses its last zeros.
+    keys = [value.normalize() if isinstance(value, Decimal) else value for value in VALUES]
+    assert [encode_key(message.key) for message in sent] == list(map(encode_key, keys))
     (pair,) = results(lambda rows: rows.key_by(tuple), [DAY, PRICE])
-    assert pair.key == '["2026-01-01","9.90"]'
+    assert pair.key == '["2026-01-01","9.9"]'
 
 
 def test_decimals_and_durations_are_added_exactly():

@@ -12,6 +12,8 @@ from opentelemetry import baggage, context
 
 from aegis_cluster import (
     Background,
+    PermanentError,
+    SignalTimeout,
     StreamingEngine,
     TaskFailed,
     TaskQueue,
@@ -74,28 +76,54 @@ def test_a_workflow_charges_refunds_and_renames():
     async def send_receipt(order: int) -> None:
         await payments.charge("receipt")
 
+    code = fragment("guides/workflows", "OutOfStock")
+    declaration, _, handling = code.partition("try:")
+    error = execute(declaration, PermanentError=PermanentError)["OutOfStock"]
+
     async def ship(order):
-        raise LookupError("sold out")
+        raise error("sold out")
 
     names = {"tasks": tasks, "payments": payments, "send_receipt": send_receipt}
     charge = execute(fragment("guides/workflows", "current_step"), **names)["charge"]
 
-    @tasks.task
+    @tasks.workflow
     async def checkout(order: int) -> None:
         known = {"job": tasks.current_job, "order": order, "charge": charge, "ship": ship}
         await execute_async(fragment("guides/workflows", "renamed_from"), **known)
-        code = fragment("guides/workflows", "OutOfStock")
-        await execute_async(code, **known, refund=refund, OutOfStock=LookupError)
+        await execute_async(f"try:{handling}", **known, refund=refund, OutOfStock=error)
 
     async def work(engine):
         async with Background(engine, tasks), engine.subscribe("payments") as paid:
-            with pytest.raises(TaskFailed, match="attempt 1: LookupError"):
+            with pytest.raises(TaskFailed, match="attempt 1: .*OutOfStock"):
                 await (await checkout.enqueue(7)).result()
             assert (await anext(paid)).payload == {"order": 7, "payment": "p-1"}
             await asyncio.sleep(5)
 
     simulate(work, "payments")
     assert (payments.charge.await_count, refund.await_count) == (2, 1)
+
+
+def test_a_workflow_continues_and_marks_an_edit(aegis):
+    tasks = TaskQueue("orders", engine=aegis.engine, result_ttl="1000d")
+    charges, fees = [], []
+
+    def charge(*arguments):
+        charges.append(arguments)
+
+    names = {"tasks": tasks, "charge": charge, "SignalTimeout": SignalTimeout}
+    subscription = execute(fragment("guides/workflows", "continue_with"), **names)["subscription"]
+
+    @tasks.workflow
+    async def year() -> None:
+        known = {"job": tasks.current_job, "charge": abs, "charge_fee": fees.append}
+        await execute_async(fragment("guides/workflows", "job.changed"), **known)
+
+    run = subscription.enqueue_blocking("ann")
+    year.enqueue_blocking()
+    aegis.advance("40d", tasks)
+    run.signal("cancel")
+    aegis.advance("40d", tasks)
+    assert (run.status().state, charges, fees) == ("succeeded", [("ann", 0), ("ann", 1)], [0, 1])
 
 
 def test_a_postponed_task_passes_through_a_hook():
