@@ -551,15 +551,15 @@ def test_a_view_keeps_all_messages(embedded: Place, tmp_path: Path, partitions: 
 def test_a_dead_letter_is_replayed_where_its_key_has_moved(place: Place, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
         shop = await Shop(engine, tmp_path).create(1)
-        is_mended = False
+        mended = tmp_path / "mended"  # the cause is outside of the code
 
         def steps(stream: Any) -> Any:
-            return total(stream.map(lambda v: v if is_mended else {"n": 1 // v["n"]}))
+            return total(stream.map(lambda v: v if mended.exists() else {"n": 1 // v["n"]}))
 
         await engine.publish_many("grown", [Message(k, {"n": n}) for k in KEYS for n in (0, 1)])
         await finish([await shop.app(steps, "grown", on_error="dead_letter").start()])
         await engine.alter_topic("grown", partitions=4)
-        is_mended = True
+        mended.touch()
         async with await shop.app(steps, "grown", on_error="dead_letter").start() as running:
             await running.range()
             assert (await running.replay()).replayed == len(KEYS)
@@ -634,7 +634,7 @@ def test_one_result_for_keyless_records_is_not_split_silently(place: Place, tmp_
         shop = await Shop(engine, tmp_path).create(1)
         await engine.publish("grown", Message(None, {"n": 1}))
         await engine.alter_topic("grown", partitions=2)
-        failure_id = await failure_of(shop.app(total, "grown"), "all records without a key")
+        failure_id = await failure_of(shop.app(total, "grown"), "The record has no key")
         await skip_failure(engine, "grown-app", failure_id)
         await finish([await shop.app(total, "grown").start()])
 
