@@ -68,6 +68,9 @@ BREAKS = (
     "consumer list --json.json[].tasks.expires_seconds",
     "explain queue jobs/workers --watch 10ms --json.json.consumer.tasks.expires_seconds",
     "explain subscription jobs/workers --watch 10ms --json.json.consumer.tasks.expires_seconds",
+    # Workflows; only a worker makes these objects
+    "aegis_cluster.BlockingTaskJob: arguments by place",
+    "aegis_cluster.TaskJob: arguments by place",
     # Security and operation
     "aegis task functions --count",
     ".OpenAPI TaskFunctions.properties.per_state",

@@ -17,12 +17,14 @@ boundaries outside snapshots. The saved labels describe each step's state.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_RELEASE_RECORDS
 from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.common.envelopes import Changes, RawChanges
+from aegis_cluster.stream.common.ordering import canonical_key
 from aegis_cluster.stream.deployments.migration import migrate
 from aegis_cluster.stream.event_time import PROCESSING_TIME
 from aegis_cluster.stream.operators import join_steps
@@ -515,6 +517,8 @@ class Task:
 
     def query(self, key: Any, step: str | None = None) -> dict[str, Any]:
         """Return the state for a key, by step."""
+        with suppress(TypeError):  # no state has such a key
+            key = canonical_key(key)
         return {
             running.node.name: result
             for running in self._steps.values()
