@@ -21,7 +21,7 @@ def seen(*, leader, silent, linked, behind=()):
             fields["lagging"] = [(n, "snapshot", 500) for n in behind]
         role = "leader" if node == leader else "follower"
         replicas = [replica(role, group=log, **fields) for log in (0, LOG)]
-        return Status({"keepers": NODES}, list(linked), replicas, [], None)
+        return Status({"keepers": NODES, "program": "0.8.0"}, list(linked), replicas, [], None)
 
     snapshot = snapshot_of(*(None if node in silent else report(node) for node in NODES))
     metadata_log = partition_json(snapshot, 0, snapshot.metadata)

@@ -30,11 +30,11 @@ def test_status_shows_a_topic_that_the_first_node_does_not_know() -> None:
 
             def answers(node: FakeNode, index: int) -> None:
                 def metadata(request: Request) -> list[Any]:
-                    cluster_id, _, controller, _, topics = node.metadata(request)
-                    return [cluster_id, index, controller, nodes, topics]
+                    cluster_id, _, controller, _, *rest = node.metadata(request)
+                    return [cluster_id, index, controller, nodes, *rest]
 
                 node.answers[Api.METADATA] = metadata
-                node.answers[Api.STATUS] = lambda _: [{}, [], [], []]
+                node.answers[Api.STATUS] = lambda _: [{"program": "0.8.0"}, [], [], []]
                 node.answers[Api.CLUSTER_VIEW] = lambda _: [{}]
 
             answers(lags, 1)
@@ -55,8 +55,8 @@ def test_a_cancelled_status_call_leaves_no_tasks_behind() -> None:
             )
 
             def metadata(request: Request) -> list[Any]:
-                cluster_id, index, controller, nodes, topics = node.metadata(request)
-                return [cluster_id, index, controller, [*nodes, node_to_fields(away)], topics]
+                cluster_id, index, controller, nodes, *rest = node.metadata(request)
+                return [cluster_id, index, controller, [*nodes, node_to_fields(away)], *rest]
 
             node.answers |= {Api.METADATA: metadata, Api.STATUS: mute, Api.CLUSTER_VIEW: mute}
             asking = asyncio.create_task(cluster_status(node.endpoint, 30.0))

@@ -21,6 +21,10 @@ def of_release(node: FakeNode, release: int) -> None:
     node.release = release
 
 
+def status_of_node(_) -> list:
+    return [{}, [], [], []]
+
+
 def test_finalize_returns_the_new_release_of_the_cluster() -> None:
     async def test() -> None:
         async with fake_node() as node:
@@ -30,6 +34,7 @@ def test_finalize_returns_the_new_release_of_the_cluster() -> None:
                 return [1, ""]
 
             of_release(node, versions.FIRST)
+            node.answers[Api.STATUS] = status_of_node
             node.answers[Api.FINALIZE] = decide
             assert await status.finalize(node.endpoint, 10) == versions.name_of(versions.NEWEST)
 
@@ -45,6 +50,7 @@ def test_finalize_is_refused_while_a_controller_of_the_last_release_would_call_i
                 versions.PREVIOUS,
                 program,
             ]
+            old.answers[Api.STATUS] = status_of_node
             old.answers[Api.FINALIZE] = lambda _: [1, ""]
             second = NodeInfo(NodeId(2), "two", "node-2", "127.0.0.1", new.base_port, 1, "boot")
 
@@ -83,6 +89,7 @@ def test_there_is_a_way_back_while_a_node_is_ahead_of_its_cluster(finalized, pro
 def test_finalize_waits_for_a_silent_node_and_then_names_it() -> None:
     async def test() -> None:
         async with fake_node() as node:
+            node.answers[Api.STATUS] = status_of_node
             node.answers[Api.FINALIZE] = lambda _: [1, "node-3 does not answer"]
             with pytest.raises(NotReady, match="node-3 does not answer"):
                 await status.finalize(node.endpoint, 1.5)
@@ -99,6 +106,7 @@ def test_a_client_refuses_a_cluster_that_was_never_finalized_but_can_finalize_it
             try:
                 with pytest.raises(UnsupportedVersion, match="Run `aegis cluster finalize`"):
                     await cluster.connect(cluster.deadline(10))
+                node.answers[Api.STATUS] = status_of_node
                 node.answers[Api.FINALIZE] = lambda _: of_release(node, versions.FLOOR) or [1, ""]
                 await status.finalize(node.endpoint, 10)
                 await cluster.connect(cluster.deadline(10))
@@ -122,6 +130,7 @@ def test_a_client_that_needs_a_new_format_finalizes_a_single_node(finalizes, may
                 return [1, ""]
 
             of_release(node, versions.PREVIOUS)
+            node.answers[Api.STATUS] = status_of_node
             node.answers[Api.FINALIZE] = decide
             cluster = ClusterClient([node.endpoint])
             try:

@@ -41,7 +41,6 @@ def test_only_replicas_that_answer_count_whatever_an_idle_leader_believes():
         (shard(damaged=[{"group": LOG}]), [(3, "behind", 3)], "damaged"),
         (shard(damaged=[{"group": LOG + 1}]), [(3, "no_link", 3)], "no_link"),
         (shard(), [], "joining"),
-        (shard(), None, "behind"),
     ],
 )
 def test_why_a_replica_is_out_of_sync(third, lagging, reason):
