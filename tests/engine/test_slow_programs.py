@@ -173,7 +173,7 @@ def test_losses_are_logged_when_they_begin_and_then_once_a_minute(way, caplog):
                 await asyncio.sleep(1)
                 assert len(counts(caplog)) == 1 + second // losses.AGAIN_S
 
-    with simulated(nodes=0) as world:
+    with simulated(nodes=0) as world, pytest.raises(TopicNotFound):  # by closing the engine
         world.run(work(world))
     assert counts(caplog) == [1, 60, 39]
     assert "t is gone" in caplog.messages[0]
@@ -194,7 +194,8 @@ def test_an_error_that_is_awaited_late_hides_no_other_loss(caplog):
             with suppress(OutcomeUnknown):
                 await first
 
-    run(test())
+    with pytest.raises(OutcomeUnknown):  # by closing the engine
+        run(test())
     assert counts(caplog) == [1, 1]
 
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sqlite3
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pytest
 
 from aegis_cluster import Background, StreamingEngine, TopicConfig, Worker
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
+from aegis_cluster.errors import ConfigError
 from aegis_cluster.event import EventStore, Projection, ProjectionRunner
 from aegis_cluster.stream import StreamProcessor, changes
 
@@ -28,17 +30,17 @@ def test_an_existing_topic_is_compared_with_the_given_options(tmp_path, caplog):
         await engine.create_topic("t", cleanup="compact,delete", max_message_size="2MB")
         await engine.create_topic("t", exist_ok=True)
         await engine.create_topic("t", retention="168h", cleanup="delete,compact", exist_ok=True)
-        await engine.create_topic("t", retention="unlimited", partitions=6, exist_ok=True)
+        with pytest.raises(ConfigError, match="partitions is 1, not 6"):
+            await engine.create_topic("t", retention="unlimited", partitions=6, exist_ok=True)
         for partitions in (2, 2, 3):
             await EventStore(engine, partitions=partitions).info()
         await EventStore(engine).info()
 
-    topic, store = warnings_of(tmp_path, caplog, work)
-    assert "partitions is 1, not 6; retention is 7d, not unlimited." in topic
+    (store,) = warnings_of(tmp_path, caplog, work)
     assert "keeps its 2 partitions instead of 3" in store
 
 
-def test_a_connector_warns_of_other_options_and_unknown_tables(tmp_path, caplog):
+def test_a_connector_refuses_other_options_and_warns_of_unknown_tables(tmp_path, caplog):
     with closing(sqlite3.connect(path := tmp_path / "shop.db")) as database:
         database.executescript("CREATE TABLE users (id PRIMARY KEY); CREATE TABLE logs (id)")
 
@@ -46,7 +48,10 @@ def test_a_connector_warns_of_other_options_and_unknown_tables(tmp_path, caplog)
         async with CDCEngine(engine, SQLiteSource(path, tables=["users"])):
             pass
         source = SQLiteSource(path, tables=["users"])
-        async with CDCEngine(engine, source, topic=TopicConfig(partitions=2)) as cdc:
+        with pytest.raises(ConfigError, match="partitions is 1, not 2"):
+            async with CDCEngine(engine, source, topic=TopicConfig(partitions=2)):
+                pass
+        async with CDCEngine(engine, SQLiteSource(path, tables=["users"])) as cdc:
             for table in ("users", "user", "logs"):
                 async with cdc.subscribe(table):
                     pass
@@ -55,8 +60,7 @@ def test_a_connector_warns_of_other_options_and_unknown_tables(tmp_path, caplog)
             app = StreamProcessor(engine, "a").source(changes(cdc.feed, "uses")).sink(str)
             await (await app.start()).stop()
 
-    feed, *tables = warnings_of(tmp_path, caplog, work)
-    assert "partitions is 1, not 2." in feed
+    tables = warnings_of(tmp_path, caplog, work)
     for text, name in zip(tables, ["'user'", "Table logs", "'usrs'", "'uses'"], strict=True):
         assert name in text
 
@@ -72,10 +76,10 @@ def test_a_connector_warns_of_other_options_and_unknown_tables(tmp_path, caplog)
         *((path, None) for path in ("./:memory:", "data", "C:/data", "~/data", "/runs/12:30")),
     ],
 )
-def test_a_path_that_means_something_else_causes_a_warning(caplog, path, advice):
-    StreamingEngine.open(path)
-    assert [advice in message for message in caplog.messages] == [True] * bool(advice)
-    assert "secret" not in caplog.text
+def test_a_path_that_means_something_else_is_refused(path, advice):
+    with pytest.raises(ConfigError, match=re.escape(advice)) if advice else nullcontext() as raised:
+        StreamingEngine.open(path)
+    assert not advice or "secret" not in str(raised.value)
 
 
 CELLS = {
@@ -85,6 +89,8 @@ CELLS = {
     "projection": """
 class Totals(Projection):
     name = 'totals'
+    def drop(self, db):
+        pass
     def apply(self, *_):
         self.total = {}
 part = ProjectionRunner(EventStore(engine), Totals(), path)
