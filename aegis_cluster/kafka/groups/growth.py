@@ -76,6 +76,9 @@ class GroupGrowth:
 
     def limit(self, info: TopicInfo, positions: Mapping[int, int], now: float) -> int | None:
         """Return the number of partitions that the group may read; None: all."""
+        first_added = len(info.growth.boundaries[0])
+        if not any(offset or number < first_added for number, offset in positions.items()):
+            return None  # it has only the starts that we have committed for it
         for boundary in info.growth.boundaries:
             if any(offset for number, offset in positions.items() if number >= len(boundary)):
                 continue  # it has passed this one

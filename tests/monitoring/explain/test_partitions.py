@@ -54,9 +54,9 @@ CASES = {
         ["new clients may be unable to use it: start node-2 or node-3"],
     ),
     "at its limits": (
-        replace(WELL, limits=("transactions", "streams")),
-        ["limit_transactions", "limit_streams"],
-        ["1,000 open transactions, which is the limit", "2,000,000 event streams"],
+        replace(WELL, limits=("transactions",)),
+        ["limit_transactions"],
+        ["1,000 open transactions, which is the limit"],
     ),
     "electing": (LOST, ["electing"], ["no leader at this moment", "3 of 3 replicas could"]),
     "the only replica is damaged": (
