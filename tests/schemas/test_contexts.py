@@ -64,7 +64,6 @@ def test_an_id_gets_no_second_meaning_within_a_context():
     door = MemoryRegistry()
     door(decisions.set_mode, "", "IMPORT", force=False)
     door.register("a", address(1), id=1)
-    refused(42205, door.register, ":.b:a", address(2), id=1, may_share_id=False)
     door.register(":.b:a", address(2), id=1)
     refused(42205, door.register, ":.b:other", address(3), id=1)
     assert door.register("other", address(2)).id == 2

@@ -69,7 +69,7 @@ def test_rules_are_switched_on_under_a_running_connector(tmp_path):
         assert roles == {"shop": "stopped", "payroll": "running"}
 
 
-def test_separating_again_changes_nothing_and_older_connectors_get_commands(tmp_path, monkeypatch):
+def test_separating_again_changes_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr(control_topic, "POLL_S", 0)  # an empty poll is not the topic's end
 
     async def run():
@@ -86,7 +86,7 @@ def test_separating_again_changes_nothing_and_older_connectors_get_commands(tmp_
             assert await newest(engine, "command", "shop") == {}
             assert (await newest(engine, "copies", "shop"))["shop/1"].payload == {"first": [2]}
             name = await command(engine, "shop", STOP)
-            assert (await engine.history(CDC_TOPIC, 1))[0].key == f"command/shop/{name}"
+            assert (await engine.history(OWN, 1))[0].key == f"command/shop/{name}"
 
     asyncio.run(run())
 
