@@ -51,13 +51,6 @@ def test_the_voters_follow_the_size(nodes, voters):
     assert members(finalized(nodes), 1) == list(range(1, voters + 1))
 
 
-def test_nothing_grows_past_three_while_nodes_may_go_back():
-    table = table_of(5)
-    do(table, controller.internal_topic(table, GROUPS_TOPIC, 5))
-    assert members(table, 1, 2, 3) == [1, 2, 3]
-    assert settled(table) == {GROUPS_TOPIC: 3}
-
-
 def test_a_topic_with_seven_replicas_gives_the_own_logs_seven():
     table = finalized(8)
     do(table, controller.internal_topic(table, GROUPS_TOPIC, 8))

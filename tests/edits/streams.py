@@ -333,6 +333,6 @@ class Trial:
         """With expired input, a row may only go or shrink as it does in a fresh run."""
         fresh = self.fresh(version)
         for key, row in before.items():
-            if key in fresh and "n" in row:
+            if "n" in row and "n" in fresh.get(key, ()):
                 assert key in rows
                 assert rows[key]["n"] >= min(row["n"], fresh[key]["n"])

@@ -56,6 +56,8 @@ def test_a_partition_that_is_newer_than_imported_offsets_is_read_from_its_beginn
     async def work(engine):
         await engine.create_topic("t")
         await engine.publish("t", "old")
+        async with engine.subscribe("t", group="imported") as subscriber:
+            await anext(subscriber)
         await engine.group("imported").reset("latest", "t")
         await engine.alter_topic("t", partitions=2)
         await engine.publish_many("t", range(8), keys=map(str, range(8)))

@@ -94,7 +94,7 @@ def test_a_workflow_charges_refunds_and_renames():
 
     async def work(engine):
         async with Background(engine, tasks), engine.subscribe("payments") as paid:
-            with pytest.raises(TaskFailed, match="attempt 1: .*OutOfStock"):
+            with pytest.raises(TaskFailed, match=r"attempt 1: .*OutOfStock"):
                 await (await checkout.enqueue(7)).result()
             assert (await anext(paid)).payload == {"order": 7, "payment": "p-1"}
             await asyncio.sleep(5)
