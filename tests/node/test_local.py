@@ -75,7 +75,8 @@ class Cluster(LocalCluster):
         seen = [{"name": n.name, "alive": self.serves(n)} for n in self.nodes()]
         in_sync = self.in_sync.pop(0) if self.in_sync else ALL
         partition = {"partition": 0, "replicas": ALL, "in_sync": in_sync}
-        return {"nodes": seen, "topics": [{"name": "orders", "partitions": [partition]}]}
+        topics = [{"name": "orders", "partitions": [partition]}]
+        return {"nodes": seen, "topics": topics, "release": {"finalized": "0.8"}}
 
     def serves(self, node: LocalNode) -> bool:
         """Return whether the node itself has written its run file and still runs."""

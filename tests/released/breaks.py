@@ -34,6 +34,7 @@ BREAKS = (
     "aegis stream run --keep-windows-open",
     "aegis stream run: --keep-windows-open",
     "aegis_cluster.stream.running.Running.finish close_windows",
+    "aegis_cluster.sync.Running.finish close_windows",
     "aegis_cluster.stream.ProcessorSettings idle_timeout",
     "aegis_cluster.stream.settings.ProcessorSettings idle_timeout",
     # Older releases

@@ -14,6 +14,7 @@ from tests.versions.page import PAGE, renewed
 
 PACKAGE = Path(aegis_cluster.__file__).parent
 OTHERS = {
+    "basics/fingerprints/walker.py": "the prefix of a digest; `basics` lies below `versions`",
     "cdc/mysql/binlog.py": "MySQL's binary log",
     "node/local_cluster/kafka_probe.py": "Kafka's protocol",
     "cdc/envelope.py": "the field `version` of Debezium's messages",
