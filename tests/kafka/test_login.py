@@ -108,7 +108,7 @@ def write_with_aiokafka(addresses, certificate, mechanism, password):
         )
         try:
             await producer.start()
-            return (await producer.send_and_wait(mechanism, b"x")).offset
+            return (await producer.send_and_wait(f"aiokafka-{mechanism}", b"x")).offset
         finally:
             await producer.stop()
 

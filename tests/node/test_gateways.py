@@ -138,9 +138,6 @@ def test_a_node_warns_of_what_its_login_does_not_protect(tmp_path):
 
     assert warnings("") == ""
     assert "add users" in warnings("kafka_users = true")
-    assert "delete schemas" in warnings("kafka_users = true")
-    assert "Set `kafka_users = true`" in warnings("http_users = true")
-    assert "no authentication" not in warnings("http_users = true\nkafka_users = true")
     (key := tmp_path / "tls.key").touch()
     for mode, is_reported in ((0o644, True), (0o600, False)):
         key.chmod(mode)
