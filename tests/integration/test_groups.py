@@ -24,10 +24,10 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 
 CONSUMER = """
 import asyncio, sys
-from aegis_cluster import Offset, StreamingEngine, SubscribeConfig
+from aegis_cluster import StreamingEngine, SubscribeConfig
 
 async def main(bootstrap, group, seen):
-    config = SubscribeConfig(group_id=group, start=Offset.EARLIEST, session_timeout="1h")
+    config = SubscribeConfig(group_id=group, ack_mode="manual", session_timeout="1h")
     async with StreamingEngine.connect(bootstrap) as engine:
         async with engine.subscribe("numbers", config) as subscriber:
             with open(seen, "a", buffering=1) as file:
