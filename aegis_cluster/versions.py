@@ -142,6 +142,12 @@ OWN_MARKS: Final = FormatFeature(
 EXACT_ROWS: Final = FormatFeature(
     "state and repartition topics of processors", "counters, default dicts and enumerations", 8
 )
+FINGERPRINTS: Final = FormatFeature(
+    "stored definitions, notes of projections and snapshots of aggregates",
+    "fingerprints of the syntax tree (`v3`), which release 0.7 takes for unknown code",
+    8,
+    is_passed_over=True,
+)
 
 STAMPS: Final = FormatFeature(
     "histories of workflows", "stamps, timers and cancellations", 8, is_passed_over=True

@@ -8,7 +8,6 @@ of RATE, a decimal.
 
 import asyncio
 import json
-import logging
 import sqlite3
 import sys
 from contextlib import closing
@@ -21,14 +20,7 @@ from aegis_cluster.stream import Count, StreamProcessor, Sum, changes
 
 FACTOR = int(sys.argv[1])
 RATE = Decimal(sys.argv[2])
-found = {"replayed": 0, "projected": 0, "warnings": []}
-
-
-class Warnings(logging.Handler):
-    def emit(self, record):
-        for name, words in (("projection", "were built"), ("table", "has changed, but")):
-            if words in record.getMessage() and name not in found["warnings"]:
-                found["warnings"].append(name)
+found = {"replayed": 0, "projected": 0}
 
 
 def to_cents(event, factor=FACTOR):
@@ -54,6 +46,9 @@ class Payments(Projection):
 
     def create(self, db):
         db.execute("CREATE TABLE payments (n)")
+
+    def drop(self, db):
+        db.execute("DROP TABLE IF EXISTS payments")
 
     def apply(self, event, db):
         found["projected"] += 1
@@ -89,7 +84,6 @@ async def run_live_table(engine):
 
 
 async def main():
-    logging.getLogger().addHandler(Warnings())
     async with StreamingEngine.open("data") as engine:
         await load_and_project(engine)
         if versions.NEWEST >= 4:

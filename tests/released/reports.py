@@ -236,9 +236,12 @@ def bank_of(engine: StreamingEngine) -> EventStore:
     return EventStore(engine, "bank", partitions=3)
 
 
-async def project(bank: EventStore, database: Database) -> int:
-    """Return how many events that has taken."""
-    journal = Journal(database)
+async def project(bank: EventStore, database: Database, recorded: Database | None = None) -> int:
+    """Return how many events that has taken.
+
+    recorded: the database when the tables were built. The projection's code reads its address.
+    """
+    journal = Journal(recorded or database)
     async with ProjectionRunner(bank, journal, database.address) as running:
         await running.catch_up()
     return journal.applied

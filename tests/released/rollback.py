@@ -1,4 +1,4 @@
-"""A program with processors, a connector and a mirror: python rollback.py WORD...
+"""A program with most parts that keep state: python rollback.py WORD...
 
 It adds input, processes it, and compares all results with what the input gives.
 
@@ -15,7 +15,8 @@ import sys
 from contextlib import closing
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.cdc import CDCEngine, SQLiteSource, SQLiteTarget
+from aegis_cluster.cdc import CDCConfig, CDCEngine, SQLiteSource, SQLiteTarget
+from aegis_cluster.event import AggregateRoot, Event, EventStore, Projection, ProjectionRunner
 from aegis_cluster.stream import StreamProcessor, Sum, TableSink, changes
 
 WORDS = sys.argv[1:]
@@ -65,8 +66,9 @@ async def process(engine):
 async def capture(engine):
     with closing(sqlite3.connect("shop.db")) as shop:
         shop.executescript(CHANGES)
-    sales = select("shop.db", "SELECT * FROM sales")
-    async with CDCEngine(engine, SQLiteSource("shop.db")) as cdc:
+    tables = {"sales": CDCConfig(masks={"total": lambda total: -total})}
+    sales = select("shop.db", "SELECT id, -total FROM sales")
+    async with CDCEngine(engine, SQLiteSource("shop.db"), tables=tables) as cdc:
         await cdc.verify()
         async with cdc.apply_to(SQLiteTarget("copy.db")) as mirror:
             await mirror.caught_up()
@@ -78,10 +80,42 @@ async def capture(engine):
     print(select("report.db", "SELECT * FROM counts")["all"])  # noqa: T201
 
 
+class Account(AggregateRoot):
+    cents = 0
+
+    def apply(self, event):
+        self.cents += event.data["n"]
+
+
+class Payments(Projection):
+    """It has no `drop`, so it cannot be rebuilt."""
+
+    name = "payments"
+
+    def create(self, db):
+        db.execute("CREATE TABLE payments (version, n)")
+
+    def apply(self, event, db):
+        db.execute("INSERT INTO payments VALUES (?, ?)", (event.version, event.data["n"]))
+
+
+async def project(engine):
+    store = EventStore(engine, upcasters={"Paid": lambda event: Event("Cents", {"n": 100})})
+    events = (await store.append("account", Event("Paid", {}))).version + 1
+    account = await store.load_aggregate(Account, "account")
+    assert account.cents == 100 * events
+    await store.snapshot("account", account)
+    async with ProjectionRunner(store, Payments(), "views.db") as runner:
+        await runner.catch_up()
+        assert runner.applied == 1
+    assert select("views.db", "SELECT * FROM payments") == dict.fromkeys(range(events), 100)
+
+
 async def main():
     if "crash" in WORDS:
         os.environ["CRASH"] = "1"
     async with StreamingEngine.open("data") as engine:
+        await project(engine)
         await capture(engine)
         sys.stdout.flush()
         await process(engine)

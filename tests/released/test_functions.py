@@ -13,8 +13,9 @@ from chaos.rolling.programs import TODAY, NotThere, released
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 
-UNCHANGED = {"replayed": 0, "projected": 1, "warnings": [], "cents": 50, "steps": ["kept"]}
-EDITED = UNCHANGED | {"replayed": 1, "warnings": ["projection", "table"], "cents": 500}
+UNCHANGED = {"replayed": 0, "projected": 1, "cents": 50, "steps": ["kept"]}
+EDITED = {"replayed": 1, "cents": 500, "steps": ["filled", "kept"]}
+"""The projection then gets all events again: the account's, and one of each run."""
 
 
 @pytest.fixture
@@ -34,13 +35,13 @@ def run(tmp_path):
 def test_an_upgrade_rebuilds_nothing_and_a_later_edit_is_noticed(run):
     run("0.5.0")
     assert run() == UNCHANGED
-    assert run(rate=100) == EDITED
+    assert run(rate=100) == EDITED | {"projected": 4}
 
 
 @pytest.mark.release
 def test_an_edit_that_comes_with_the_upgrade_is_noticed(run):
     run("0.5.0")
-    assert run(factor=10) == EDITED
+    assert run(factor=10) == EDITED | {"projected": 3}
 
 
 @pytest.mark.release

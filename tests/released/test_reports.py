@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import shutil
 from datetime import timedelta
 
@@ -83,6 +84,15 @@ async def go_on_with_schedules(engine, date) -> None:
         assert await ticks("nights") == [date - STORED - timedelta(hours=23, minutes=30)]
 
 
+def recorded_server(folder, database) -> reports.Database | None:
+    """Each server has another address, and to a projection that holds it, that is an edit."""
+    if not isinstance(database.address, str):
+        return None
+    logs = b"".join(file.read_bytes() for file in (folder / "engine").rglob("__groups-*/*.log"))
+    directory = re.search(rb"postgresql://(/[\w/-]+)/postgres", logs)[1].decode()
+    return reports.Database(f"postgresql://postgres@/postgres?host={directory}")
+
+
 async def go_on_with_events(engine, folder, database) -> None:
     async def numbers(**options) -> list[int]:
         async with bank.subscribe("account-*", order="global", live=False, **options) as events:
@@ -93,7 +103,7 @@ async def go_on_with_events(engine, folder, database) -> None:
         await bank.append(accounts[number], Event("Paid", {"number": number}))
     assert await numbers() == [*range(14)]
     assert await numbers(position=(folder / "bank.checkpoint").read_text()) == [*range(4, 14)]
-    assert await reports.project(bank, database) == 5
+    assert await reports.project(bank, database, recorded_server(folder, database)) == 5
     assert [stream for (stream,) in database.run(reports.JOURNAL)] == accounts
 
 

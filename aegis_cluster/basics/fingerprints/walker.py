@@ -5,7 +5,8 @@ classes that the code names. Variables that the same code assigns or mutates are
 and do not count. Every version of Python gets the same result, except for a function without a
 source, of which only the bytecode is known.
 
-A change of what is covered needs a new `VERSION`, because fingerprints are stored.
+A change of what is covered needs a new `VERSION`, because fingerprints are stored; see
+`versions.FINGERPRINTS`.
 """
 
 from __future__ import annotations

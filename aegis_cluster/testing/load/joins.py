@@ -1,10 +1,11 @@
 """Processors join orders with a table that keeps changing, while they are killed and replaced.
 
-The idea: one sender stores rows and orders one after the other, and begins before the first
-processor. At the end, the results are compared with the times at which the logs stored them.
+One sender stores rows and orders one after the other, and begins before the first processor. At the
+end, the results are compared with the times at which the logs stored them.
 
-The rule it protects: each order is joined once, with the row that its key had when it was stored.
-Where the clocks of two logs disagree, a message may count as stored just after an earlier one.
+Each order has to be joined once, with the row that its key had when it was stored. An order without
+one gets the next row of its key, if the table had that at the first start. Where the clocks of two
+logs disagree, a message may count as stored just after an earlier one.
 
 In this simulated workload, `keep` restarts a process after faults, until these end
 (`have_faults_ended`). `knobs` overrides constants of the product.
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.errors import AegisError
 from aegis_cluster.stream import Count, StreamProcessor
+from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.runtime import task
 from aegis_cluster.testing.load.processors import run_until_replaced
 from aegis_cluster.testing.load.workload import Workload
@@ -117,10 +119,13 @@ class Joins(Workload):
         if numbers != Counter(order.value["number"] for order in orders):
             self.report_violation(f"orders were not joined once each: {numbers}")
         else:
-            self._check(dict(results), rows, orders)
+            (table_end,) = (await Application(engine, "enrich").deployment()).table_ends.values()
+            self._check(dict(results), rows, orders, table_end)
         self.counts["orders"] = len(orders)
 
-    def _check(self, seen: dict[int, Any], rows: list[StoredRow], orders: list[StoredRow]) -> None:
+    def _check(
+        self, seen: dict[int, Any], rows: list[StoredRow], orders: list[StoredRow], table_end: int
+    ) -> None:
         latest: dict[int, float] = {}
         """The latest time that each message may count as stored at."""
         time_ms = 0
@@ -140,7 +145,17 @@ class Joins(Workload):
                 n for n, r in enumerate(matching, 1) if latest[r.value["number"]] <= order.time_ms
             ]
             most = sum(row.time_ms <= latest[number] for row in matching)
-            allowed = [None, *values][max(before, default=0) : most + 1]
+            allowed = []
+            for known in range(max(before, default=0), most + 1):
+                if (row := [None, *values][known]) is not None:
+                    allowed.append(row)
+                    continue
+                later = zip(matching[known:], values[known:], strict=True)
+                first, row = next(((r, v) for r, v in later if v is not None), (None, None))
+                if first is not None and first.time_ms < table_end:
+                    allowed.append(row)
+                if first is None or latest[first.value["number"]] >= table_end:
+                    allowed.append(None)
             if seen[number] not in allowed:
                 self.report_violation(
                     f"order {number} got the row {seen[number]}, and not one of {allowed}"
