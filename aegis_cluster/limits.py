@@ -164,6 +164,8 @@ SUBSCRIPTIONS_DELETED_KEPT: Final = 1_000
 """Deleted queues whose replays a coordinator remembers for the next queue of the same name."""
 SUBSCRIPTION_REMEMBERED_RUNS_MAX: Final = 10_000
 """The ranges of offsets that are remembered of one queue's resets, and of its replays."""
+SUBSCRIPTION_INHERITED_MAX: Final = 500
+"""The ranges and parked messages that a renamed queue takes over in one request."""
 DEAD_LETTER_ID_NAME_CHARS: Final = 100
 """So much of the names of a topic and a queue is in the transactional id of their dead letters."""
 SUBSCRIPTION_DEAD_LETTERS_MAX: Final = 500

@@ -19,11 +19,11 @@ from aegis_cluster.client.subscriptions.descriptions import (
     PersistentOptions,
     without_removed,
 )
+from aegis_cluster.client.subscriptions.handler_identity import declare
 from aegis_cluster.client.subscriptions.handlers import check_handler
 from aegis_cluster.client.subscriptions.job_terms import RunConfig
 from aegis_cluster.client.subscriptions.persistent import _MessageInThread
 from aegis_cluster.client.subscriptions.providing import OpenedQueues
-from aegis_cluster.client.subscriptions.task_runs import is_plain_function, name_of_handler
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.payload_types import TypeOf
@@ -65,6 +65,7 @@ class Worker(BackgroundPart, Generic[ModelT]):
         self.name = arguments.name(name, "name")
         check_handler(handler)
         self.handler = handler
+        self._identity = declare(self.topic, self.name, handler)
         given: dict[str, Any] = without_removed(options)
         of_run = [item.name for item in fields(RunConfig)]
         check_names(given, [*of_run, "type", *(item.name for item in fields(PersistentConfig))])
@@ -103,9 +104,9 @@ class Worker(BackgroundPart, Generic[ModelT]):
             self.name,
             PersistentConfig(**options),
             list(options),
-            name_of_handler(self.handler),
+            self._identity.name,
             "" if kind is None else describe_type(kind),
-            is_function=is_plain_function(self.handler),
+            identity=self._identity,
         )
 
     async def _prepare(
@@ -120,7 +121,7 @@ class Worker(BackgroundPart, Generic[ModelT]):
     def _queue(self, engine: StreamingEngine) -> PersistentSubscription[ModelT]:
         queue: PersistentSubscription[ModelT]
         queue = engine.persistent_subscription(self.topic, self.name, **self._of_queue)
-        queue.name_handler(self.handler)
+        queue.name_handler(self._identity)
         return queue
 
 

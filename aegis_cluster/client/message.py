@@ -294,7 +294,7 @@ class ReceivedMessage(Message, Generic[PayloadT]):
     async def ack(self) -> None:
         """Mark the message as handled. The group's position moves once all messages before it are
         handled, too. It is committed in the background, so this call returns at once. Without a
-        group it has no effect."""
+        group, it only keeps a message from coming again after an error."""
         if self.source is not None:
             self.source.consumer.handled(self)
 

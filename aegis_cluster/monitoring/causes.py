@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.monitoring.explain.findings import Finding, explanation, pluralize, seconds
+from aegis_cluster.monitoring.model import NO_QUEUE
 from aegis_cluster.monitoring.states import old_work_in_words, waiting_in_words
 
 if TYPE_CHECKING:
@@ -54,7 +55,14 @@ def explain_consumer(consumer: ConsumerSummary, others: Sequence[ConsumerSummary
 
 def remarks(consumer: ConsumerSummary, others: Sequence[ConsumerSummary]) -> Iterator[Finding]:
     """Yield findings that a consumer's offsets and members do not show. None of them blocks."""
-    if warning := old_work_in_words(consumer.tasks):
+    warning = old_work_in_words(consumer.tasks)
+    if warning and consumer.name.endswith(f"/{NO_QUEUE}"):
+        yield Finding(
+            "old_work",
+            f"The topic {consumer.reads[0]} {warning}, and no queue runs its tasks.",
+            "Start a worker for them, or delete the topic.",
+        )
+    elif warning:
         yield Finding(
             "old_work",
             f"The {consumer.label} {warning}, so its topic keeps all messages since then.",

@@ -19,8 +19,8 @@ from aegis_cluster.basics.concurrency.tasks import Tasks, map_concurrently
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC, SCHEDULES_PREFIX
 from aegis_cluster.cdc.control_topic import ControlTopics
 from aegis_cluster.client.admin.status import take_status_snapshot
-from aegis_cluster.client.connection.coordinators import ask_coordinator
-from aegis_cluster.client.subscriptions.descriptions import listed
+from aegis_cluster.client.connection.coordinators import ask_all, ask_coordinator
+from aegis_cluster.client.subscriptions.descriptions import queues_in
 from aegis_cluster.errors import AegisError, SubscriptionNotFound, Unavailable
 from aegis_cluster.ids import GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC
 from aegis_cluster.monitoring import writers
@@ -30,7 +30,11 @@ from aegis_cluster.monitoring.model import KINDS, ObservedConsumer, name_of
 from aegis_cluster.monitoring.readers import LagMeter
 from aegis_cluster.monitoring.stalls import StallTracker
 from aegis_cluster.wire.messages.reports import GROUP_BASED_KINDS, ConsumerIdentity, ListReports
-from aegis_cluster.wire.messages.subscription_admin import RUNNING_LISTED_MAX, DescribeSubscription
+from aegis_cluster.wire.messages.subscription_admin import (
+    RUNNING_LISTED_MAX,
+    DescribeSubscription,
+    ListSubscriptions,
+)
 
 if TYPE_CHECKING:
     from aegis_cluster.background.scheduling.store import StoredSchedule
@@ -224,7 +228,8 @@ class ConsumerCollector:
             return []
         try:
             _require_leaders(snapshot.topics[SUBSCRIPTIONS_TOPIC])
-            queues = await listed(cluster, None, cluster.deadline_in(STEP_S))
+            replies = await ask_all(cluster, ListSubscriptions, cluster.deadline_in(STEP_S))
+            queues = await queues_in(cluster, replies, None, cluster.deadline_in(STEP_S))
         except AegisError:
             self._is_whole = False
             return []
@@ -251,7 +256,10 @@ class ConsumerCollector:
             )
 
         consumer_ids = [ConsumerIdentity("queue", queue.topic, queue.name) for queue in queues]
-        return [observed for observed in await map_concurrently(measure, consumer_ids) if observed]
+        unclaimed = [row for reply in replies for row in reply.unclaimed]
+        found = await map_concurrently(measure, consumer_ids)
+        found += await map_concurrently(readers.of_unclaimed, unclaimed)
+        return list(filter(None, found))
 
     async def _dead(self, queue: ConsumerIdentity, topics: set[str]) -> int | None:
         if not topics:

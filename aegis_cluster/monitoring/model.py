@@ -24,6 +24,10 @@ STATES: Final = ("running", "starting", "stuck", "failed", "stopped", "unknown")
 HIDDEN: Final = "It reads topics that this user may not describe."
 
 
+NO_QUEUE: Final = "(no queue)"
+"""Stands for the name of the queue that a topic's old tasks still wait for."""
+
+
 class PartitionBacklog(NamedTuple):
     """How far a consumer is behind in one partition; None: unknown.
 

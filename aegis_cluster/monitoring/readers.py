@@ -13,8 +13,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.monitoring.model import HIDDEN, ObservedConsumer, PartitionBacklog, Tasks
-from aegis_cluster.wire.messages.subscriptions import GATEWAY_PREFIX
+from aegis_cluster.monitoring.model import (
+    HIDDEN,
+    NO_QUEUE,
+    ObservedConsumer,
+    PartitionBacklog,
+    Tasks,
+)
+from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status_snapshot import StatusSnapshot
@@ -22,8 +28,8 @@ if TYPE_CHECKING:
     from aegis_cluster.monitoring.ages import Ages
     from aegis_cluster.monitoring.groups import GroupMetrics
     from aegis_cluster.monitoring.stalls import StallTracker
-    from aegis_cluster.wire.messages.reports import ConsumerIdentity, ReportedConsumer
-    from aegis_cluster.wire.messages.subscription_admin import SubscriptionState
+    from aegis_cluster.wire.messages.reports import ReportedConsumer
+    from aegis_cluster.wire.messages.subscription_admin import SubscriptionState, UnclaimedTasks
 
 
 WEEK_S: Final = 7 * 86_400
@@ -237,6 +243,27 @@ class LagMeter:
             is_paused=state.rules.paused,
         )
 
+    async def of_unclaimed(self, tasks: UnclaimedTasks) -> ObservedConsumer | None:
+        """Measure the tasks that wait for their first queue. Returns None unless they are old."""
+        if (info := self._snapshot.infos.get(tasks.topic)) is None:
+            return None
+        starts = {start.log: start.offset for start in tasks.starts}
+        behind = [
+            await self._behind(at, starts.get(placed.log_id, 0), 0.0)
+            for at, placed in zip(self._partitions(tasks.topic), info.partitions, strict=False)
+        ]
+        held = self._shares([(tasks.topic, row.seconds) for row in behind if row.records])
+        if not held or (oldest := max(held)).used < 1:
+            return None
+        waiting = sum(row.records or 0 for row in behind)
+        return ObservedConsumer(
+            ConsumerIdentity("queue", tasks.topic, NO_QUEUE),
+            members=0,
+            behind=tuple(behind),
+            reads=(tasks.topic,),
+            tasks=Tasks(waiting, 0, 0, 0, 0, oldest.age_s, oldest.age_s, oldest.used),
+        )
+
     async def _old_work(
         self,
         topic: str,
@@ -245,8 +272,6 @@ class LagMeter:
         oldest_letter_ms: int | None,
     ) -> list[_OldWork]:
         """Return the oldest work of a queue, in each partition and in its dead letters."""
-        if state.token.startswith(GATEWAY_PREFIX):  # a share group holds nothing
-            return []
         ages = [(topic, row.seconds) for row in behind if row.records]
         for done in state.progress:
             is_older = done.lowest is not None and done.lowest < done.position  # parked or replayed
@@ -257,6 +282,10 @@ class LagMeter:
                 ages.append((topic, found.seconds))
         if oldest_letter_ms is not None:
             ages.append((state.rules.dead_letter, (self._ages.time_ms() - oldest_letter_ms) / 1000))
+        return self._shares(ages)
+
+    def _shares(self, ages: list[tuple[str, float | None]]) -> list[_OldWork]:
+        """Compare ages with the retention of their topics."""
         held = []
         for name, age_s in ages:
             info = self._snapshot.infos.get(name)

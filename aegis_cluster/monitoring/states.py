@@ -22,7 +22,6 @@ CRASHED_S: Final = 900.0
 """Groups and queues do not report their end, so a crash explains their stop only for this long."""
 _COMMIT_S: Final = 5.0
 """A consumer that crashes may commit what it has done so much later."""
-"""A queue needs attention once an unfinished task has used this share of its retention."""
 
 OBSTACLES: Final = {
     "no_leader": "{} has no leader.",

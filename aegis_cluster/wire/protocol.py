@@ -156,6 +156,7 @@ class Api(IntEnum):
     LATER_LIST = 241
     LATER_COUNT = 242
     LATER_SHIP = 243
+    LATER_FULL = 244
 
     STANDING = 250  # a node's bootstrap status
     FOUND = 251  # bootstrap a cluster

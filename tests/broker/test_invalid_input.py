@@ -69,6 +69,7 @@ SHAPES: dict[Api, list[Any]] = {
     Api.LATER_LIST: ["t", 10, [0, 0]],
     Api.LATER_COUNT: [0],
     Api.LATER_SHIP: [1, 2, 1, 1],
+    Api.LATER_FULL: [1, ["t", 1, 0, False]],
     Api.INIT_PRODUCER: [],
     Api.PRODUCE: [[[1, "t", 0]]],
     Api.FETCH: [0, [[1, 0, 1_000]]],

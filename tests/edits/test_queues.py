@@ -226,6 +226,7 @@ def test_every_option_is_drawn_or_has_no_effect():
         "retry_delay": of_run,
         "max_retry_delay": of_run,
         "observer": "It makes another kind of queue, which `test_task_owners` covers.",
+        "renamed_from": "It only chooses a predecessor, which `test_renamed_queues` covers.",
         "topic": "A queue belongs to its topic, so another topic has another queue.",
     }
     check_options(
@@ -237,6 +238,7 @@ def test_every_option_is_drawn_or_has_no_effect():
         without_effect={
             **{f"{owner}.{name}": why for owner in owners for name, why in without_effect.items()},
             "PersistentConfig.observer": without_effect["observer"],
+            "PersistentConfig.renamed_from": without_effect["renamed_from"],
             "Worker.name": "Another name is another queue, which may succeed this one.",
             "Worker.handler": "A queue stores nothing that a handler has computed.",
             "Worker.type": "Messages are stored as they were sent; the plan only warns of misfits.",

@@ -22,8 +22,8 @@ from aegis_cluster import (
     TaskQueue,
     Worker,
 )
+from aegis_cluster.broker.subscriptions import holds
 from aegis_cluster.broker.subscriptions.live import LiveSubscriptions
-from aegis_cluster.broker.subscriptions.subscription import Subscription
 from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
 from aegis_cluster.client.read.buffer import ReadBuffer
 from aegis_cluster.client.subscriptions import renaming
@@ -195,6 +195,8 @@ class Queue(Line):
         self.kind = self.chance.choice(self.kinds)
         self.options = self.chance.choice([{}, {}, {"dead_letter": f"{self.topic}.dead"}])
         self.exists = False
+        self.handler = self.chance.randrange(4)
+        self.earlier_name = None
         self._names = (f"name-{number}" for number in itertools.count())
 
     kinds = ("worker", "worker", "run", "loop")
@@ -217,12 +219,18 @@ class Queue(Line):
     def part(self, engine):
         Queue.current = self
 
-        async def work(job):
+        async def function(job):
             """As in the guide, it has no state but its engine."""
             assert engine is not None
             Queue.current.handle(job.payload)
 
-        return work
+        async def closure(job):
+            self.handle(job.payload)
+
+        return [function, closure, self.method, partial(Queue.method, self)][self.handler]
+
+    async def method(self, job):
+        self.handle(job.payload)
 
     @asynccontextmanager
     async def running(self, engine):
@@ -256,13 +264,20 @@ class Queue(Line):
         if self.kind in ("run", "loop") or not self.exists:
             return
         await self.stop(engine)
-        old, self.name = self.name, next(self._names)
+        old, self.name = self.name, self.earlier_name or next(self._names)
         try:
             await self.deploy(engine)
         except ConfigError:  # a refusal loses nothing
             self.name = old
         else:
-            await engine.persistent_subscription(self.topic, old).delete()
+            self.earlier_name = old
+            if self.chance.random() < 0.5:  # or else the next renaming is a rollback
+                await self.delete_earlier(engine)
+
+    async def delete_earlier(self, engine):
+        if self.earlier_name:
+            await engine.persistent_subscription(self.topic, self.earlier_name).delete()
+            self.earlier_name = None
 
     async def replay(self, engine):
         if self.exists:
@@ -431,7 +446,7 @@ def test_accepted_work_is_done_or_was_removed_by_a_command(kind, seed):
 
 
 def queues_hold_nothing(patch):
-    patch.setattr(Subscription, "keeps_unfinished", False)
+    patch.setattr(holds, "_needed_by", lambda *_: ())
 
 
 def tasks_without_a_queue_expire(patch):
@@ -447,7 +462,7 @@ def a_caught_error_acknowledges(patch):
 
 
 def a_renamed_worker_begins_anew(patch):
-    patch.setattr(renaming, "_queue_with_same_handler", lambda *_: asyncio.sleep(0, ""))
+    patch.setattr(renaming, "_queue_with_same_handler", lambda *_: "")
 
 
 def a_successor_forgets_finished_tasks(patch):

@@ -1,13 +1,21 @@
 """No retention, limit of size or compaction removes what a queue still needs."""
 
 import asyncio
+import random
+from contextlib import nullcontext
+from functools import partial
 
 import pytest
 
 from aegis_cluster import ConfigError, TopicFull
 from aegis_cluster.broker.subscriptions import dispatcher
 from aegis_cluster.broker.subscriptions import requests as broker_requests
-from aegis_cluster.errors import NotReady
+from aegis_cluster.client.read.fetcher import Fetcher
+from aegis_cluster.client.read.scan import scan
+from aegis_cluster.errors import NotReady, OffsetOutOfRange
+from aegis_cluster.monitoring.consumer_collector import collector_of
+from aegis_cluster.monitoring.states import old_work_in_words, summary_of
+from aegis_cluster.wire.messages.subscriptions import GATEWAY_PREFIX
 from tests.engine.test_queue_controls import restart_all, run, world  # noqa: F401
 from tests.engine.test_tasks import working
 from tests.places import SimulatedCluster
@@ -200,6 +208,97 @@ def test_at_the_limit_of_size_new_tasks_are_refused(run, naming, remedy):
                 await task.result(timeout=30)
             await asyncio.sleep(4)
             assert await (await engine.enqueue("jobs", "later")).result(timeout=30) == "later"
+
+    run(work)
+
+
+def test_at_the_limit_of_size_delayed_messages_are_refused(run):
+    async def work(engine, queue):
+        await engine.alter_topic("jobs", retention_bytes="5kB")
+        await queue.create()
+        await engine.publish("jobs", "early", delay="1h")
+        await engine.publish_many("jobs", ["x" * 2_000] * 3)
+        await asyncio.sleep(EXPIRY_S)
+        with pytest.raises(TopicFull):
+            await engine.publish("jobs", "refused", delay="1h")
+        async with working(engine, "jobs"):
+            await asyncio.sleep(EXPIRY_S)
+        await engine.publish("jobs", "accepted", delay="1h")
+
+    run(work)
+
+
+def test_the_status_names_old_tasks_that_have_no_queue(run):
+    async def problems(engine):
+        async with collector_of(engine.session) as collector:
+            summaries = map(summary_of, (await collector.take()).observed)
+        return [(it.name, bool(old_work_in_words(it.tasks))) for it in summaries]
+
+    async def work(engine, queue):
+        await engine.enqueue("jobs", "forgotten")
+        assert await problems(engine) == []
+        assert await start_after_expiry(engine) == 0
+        assert await problems(engine) == [("jobs/(no queue)", True)]
+        async with working(engine, "jobs"):
+            await asyncio.sleep(3)
+        assert await problems(engine) == [("jobs/workers", False)]
+
+    run(work)
+
+
+def test_a_share_group_holds_its_records(run):
+    async def work(engine, queue):
+        await engine.publish("jobs", "shared")
+        rules = queue.default_config.rules
+        await queue.calls.open("have", engine.deadline(None), rules, token=f"{GATEWAY_PREFIX}1")
+        assert await start_after_expiry(engine) == 0
+
+    run(work)
+
+
+@pytest.mark.parametrize("reads", ["for", "poll"])
+@pytest.mark.parametrize("options", [{}, {"group": "readers", "ack_mode": "none"}])
+def test_a_caught_error_skips_no_message_without_stored_offsets(run, options, reads):
+    async def loop(subscriber, handle):
+        if reads == "poll":
+            for message in await subscriber.poll():
+                await handle(message)
+        else:
+            async for message in subscriber:
+                await handle(message)
+
+    async def work(engine, queue):
+        seen = []
+
+        async def handle(message):
+            seen.append(message.payload)
+            if seen.count(message.payload) == 2:
+                await message.ack()  # gives it up
+            raise ValueError
+
+        await engine.publish_many("jobs", "ab")
+        async with engine.subscribe("jobs", start="earliest", **options) as subscriber:
+            for _ in range(4):
+                with pytest.raises(ValueError):
+                    await loop(subscriber, handle)
+        assert seen == [*"aabb"]
+
+    run(work)
+
+
+@pytest.mark.parametrize("read_before", [0, 1])
+def test_a_scan_that_retention_overtakes_has_no_gap(run, read_before):
+    async def work(engine, queue):
+        for _ in range(40):
+            await engine.publish("jobs", random.Random(_).randbytes(500_000))
+        info = await engine.cluster.topic("jobs", engine.deadline(None))
+        deadline = partial(engine.deadline, None)
+        chunks = scan(engine.cluster, info, {0: range(40)}, deadline, Fetcher.next_batches)
+        for _ in range(read_before):
+            await anext(chunks)
+        assert await start_after_expiry(engine) == 40
+        with pytest.raises(OffsetOutOfRange, match="gap") if read_before else nullcontext():
+            assert not any([chunk.batches async for chunk in chunks])
 
     run(work)
 

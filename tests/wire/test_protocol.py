@@ -232,6 +232,7 @@ def test_api_numbers_never_change() -> None:
     later |= {"TOKEN_ADD": 230, "TOKEN_REMOVE": 231, "TOKEN_LIST": 232}
     later |= {"KEY_ISSUE": 208, "STANDING": 250, "FOUND": 251, "DISK_MARK": 252}
     later |= {"LATER_CANCEL": 240, "LATER_LIST": 241, "LATER_COUNT": 242, "LATER_SHIP": 243}
+    later |= {"LATER_FULL": 244}
     later |= {"FEED_FENCE": 60, "FEED_APPEND": 61, "FEED_READ": 62}
     later |= {"EVENT_APPEND": 70, "EVENT_READ": 71, "EVENT_READ_MANY": 72, "EVENT_READ_PREFIX": 73}
     later |= {"EVENT_LIST": 74, "EVENT_STAMPS": 75, "EVENT_RESERVE": 76}

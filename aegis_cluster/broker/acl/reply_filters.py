@@ -115,6 +115,7 @@ def queues(visibility: Visibility, reply: subscription_admin.ListedSubscriptions
         for row in reply.subscriptions
         if visibility.sees(Kind.QUEUE, row.name) and visibility.topic(row.topic)
     )
+    reply.unclaimed = tuple(row for row in reply.unclaimed if visibility.topic(row.topic))
 
 
 def waiting(visibility: Visibility, reply: delayed.Counts) -> None:

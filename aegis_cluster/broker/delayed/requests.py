@@ -30,7 +30,9 @@ from aegis_cluster.broker.delayed.scheduler import Scheduler
 from aegis_cluster.broker.delayed.timetable import Timetable
 from aegis_cluster.broker.index_file import IndexUnavailable
 from aegis_cluster.broker.records.fencing import check_partition_count
+from aegis_cluster.broker.replica.admission import topic_full_error
 from aegis_cluster.broker.subscriptions.commands import CODEC
+from aegis_cluster.broker.subscriptions.holds import FullLogs
 from aegis_cluster.errors import AegisError, DiskFull, NotReady
 from aegis_cluster.ids import DELAYED_TOPIC, SUBSCRIPTIONS_TOPIC
 from aegis_cluster.limits import KIB
@@ -38,6 +40,7 @@ from aegis_cluster.wire.batch import batch_header, decode_columns
 from aegis_cluster.wire.messages import delayed as messages
 from aegis_cluster.wire.messages import tasks
 from aegis_cluster.wire.messages.base import EmptyReply
+from aegis_cluster.wire.messages.subscription_admin import NoteFullLog
 from aegis_cluster.wire.protocol import buffer_at
 
 if TYPE_CHECKING:
@@ -66,6 +69,7 @@ class DelayRequests(Coordinators[Scheduler]):
         self._batch_forwarder = BatchForwarder(env)
         self.outbox_sender = OutboxSender(env, subscriptions, self._batch_forwarder)
         self._followers: dict[LogId, TimetableReplica] = {}
+        self._full_logs = FullLogs()
         self._absent: set[LogId] = set()
         """The logs that have no replica here, and no timetable any more."""
         env.registry.register(
@@ -78,6 +82,7 @@ class DelayRequests(Coordinators[Scheduler]):
             },
             peer_handlers={
                 messages.ForwardBatch: self._receive,
+                NoteFullLog: self._note_full,
                 tasks.FlushRows: self._file,
                 tasks.FindRows: self._find,
             },
@@ -127,7 +132,16 @@ class DelayRequests(Coordinators[Scheduler]):
         """Append a client's batch to a partition that this shard leads. Raises `Refused`."""
         scheduler = self.leading(partition)
         scheduler.check_capacity()
-        return scheduler.take(batch, header, checks.admit(self._env, partition, batch))
+        note = checks.admit(self._env, partition, batch)
+        logs = [placed.log_id for placed in self._env.metadata.topics[note.topic].partitions]
+        if self._full_logs.has_any(logs, self._env.now_ms):
+            raise topic_full_error(note.topic)
+        return scheduler.take(batch, header, note)
+
+    def _note_full(self, exchange: Exchange, request: NoteFullLog) -> None:
+        self._env.leader(request.log)
+        self._full_logs.note([request.about], self._env.now_ms)
+        exchange.reply(EmptyReply())
 
     def _receive(self, exchange: Exchange, ship: messages.ForwardBatch) -> None:
         partition = self._env.leader(ship.log)

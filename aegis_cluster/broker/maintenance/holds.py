@@ -14,13 +14,16 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.broker.transactions.leaders import LeaderCache
 from aegis_cluster.errors import AegisError, NotLeader, NotReady, PeerViolation
-from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC
+from aegis_cluster.ids import DELAYED_TOPIC, SUBSCRIPTIONS_TOPIC
+from aegis_cluster.versions import FULL_TOPICS, supports_feature
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.subscription_admin import (
     AgedLog,
     AskRetentionHolds,
+    NoteFullLog,
     RetentionHolds,
 )
+from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -43,10 +46,12 @@ class Hold(NamedTuple):
 
     needed: the lowest offset that a queue needs; None if no queue reads the log.
     end: where the log ended at the question. A queue that is newer may need what follows.
+    backlog: where the work begins that counts toward a limit of size.
     """
 
     needed: int | None
     end: int
+    backlog: int | None = None
 
     @property
     def free_to(self) -> int:
@@ -61,6 +66,7 @@ class _Round:
     ends: list[int]
     unanswered: int
     lowest: dict[LogId, int] = field(default_factory=dict)
+    backlogs: dict[LogId, int] = field(default_factory=dict)
     error: AegisError | None = None
 
 
@@ -98,10 +104,7 @@ class HoldChecker:
         if self.is_asking or not self._wanted:
             return
         partitions = [self._wanted.pop(log_id) for log_id in list(self._wanted)[:LOGS_AT_ONCE]]
-        logs = tuple(
-            AgedLog(p.name.topic, p.log_id, p.log_start_offset, p.admission.full_at is not None)
-            for p in partitions
-        )
+        logs = tuple(map(_aged, partitions))
         coordinators = self._env.metadata.topics[SUBSCRIPTIONS_TOPIC].partitions
         asking = _Round(partitions, [p.high_watermark for p in partitions], len(coordinators))
         self.is_asking = True
@@ -138,6 +141,8 @@ class HoldChecker:
                 holds = read(RetentionHolds, reply.fields)
                 for held, offset in holds.lowest:
                     asking.lowest[held] = min(offset, asking.lowest.get(held, offset))
+                for held, offset in holds.backlogs or holds.lowest:
+                    asking.backlogs[held] = min(offset, asking.backlogs.get(held, offset))
             except PeerViolation as error:
                 asking.error = error
         asking.unanswered -= 1
@@ -154,8 +159,29 @@ class HoldChecker:
         self._held_until_ms = {at: ms for at, ms in self._held_until_ms.items() if ms > now_ms}
         for partition, end in zip(asking.partitions, asking.ends, strict=True):
             log_id = partition.log_id
-            if self._on_answer(partition, Hold(asking.lowest.get(log_id), end)):
+            was_full = partition.admission.full_at is not None
+            hold = Hold(asking.lowest.get(log_id), end, asking.backlogs.get(log_id))
+            if self._on_answer(partition, hold):
                 self._held_until_ms[log_id] = now_ms + HELD_MS
+            if was_full or partition.admission.full_at is not None:
+                self._tell_scheduler(partition)
+
+    def _tell_scheduler(self, partition: Partition) -> None:
+        """Have delayed messages refused while a log is full. The next round repeats this."""
+        metadata = self._env.metadata
+        delayed = metadata.topics.get(DELAYED_TOPIC)
+        if delayed is None or not supports_feature(FULL_TOPICS, metadata.release):
+            return
+        number = partition_for(partition.name.topic.encode(), len(delayed.partitions))
+        log_id = delayed.partitions[number].log_id
+
+        def answered(reply: Reply | AegisError) -> None:
+            if isinstance(reply, AegisError):
+                self._leaders.failed(log_id, reply)
+
+        if (leader := self._leaders.of(log_id)) is not None:
+            request = NoteFullLog(log_id, _aged(partition))
+            self._env.call(leader, request, answered, wait_ms=CALL_MS)
 
     def _warn(self, error: AegisError) -> None:
         """Log a failure that lasts longer than an election."""
@@ -171,3 +197,8 @@ class HoldChecker:
                 error,
             )
         self._warn_ms = now_ms + WARN_MS
+
+
+def _aged(partition: Partition) -> AgedLog:
+    is_full = partition.admission.full_at is not None
+    return AgedLog(partition.name.topic, partition.log_id, partition.log_start_offset, is_full)

@@ -221,9 +221,10 @@ class Retention:
             return False
         limit = topic.settings.retention_bytes
         needed = hold.needed
+        backlog = hold.backlog
         try:
             start = wanted_start(partition, topic.settings)
-            is_full = limit and needed is not None and bytes_from(partition, needed) >= limit
+            is_full = limit and backlog is not None and bytes_from(partition, backlog) >= limit
         except Corruption as error:
             partition.integrity.record_corruption(error)
             return False

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, cast
 
@@ -39,6 +39,7 @@ from aegis_cluster.broker.subscriptions.commands import (
 from aegis_cluster.broker.subscriptions.live import LiveSubscription, LiveSubscriptions
 from aegis_cluster.broker.subscriptions.locks import REJOIN_MS
 from aegis_cluster.broker.subscriptions.subscription import created
+from aegis_cluster.broker.subscriptions.tasks import succession
 from aegis_cluster.errors import (
     ConfigError,
     NotReady,
@@ -124,6 +125,8 @@ class SubscriptionCoordinator(LiveSubscriptions):
         given: bool,
         definition: str = "",
         resumes: bool = False,
+        finished: Sequence[messages.Range] = (),
+        parked: Sequence[messages.FailedBefore] = (),
     ) -> None:
         """Create a subscription unless it exists. Replies `OpenReply`.
 
@@ -131,6 +134,7 @@ class SubscriptionCoordinator(LiveSubscriptions):
             `ConfigError`.
         resumes: leave out what a deleted subscription of this name had finished. One that runs the
             topic's tasks always does.
+        finished, parked: what it has settled under other names.
         """
         live = self.find(command.key)
         left = self.state_machine.table.left.get(command.key)
@@ -155,6 +159,8 @@ class SubscriptionCoordinator(LiveSubscriptions):
         elif given and live.state.rules._replace(paused=command.rules.paused) != command.rules:
             self.refuse_on_commit(live.index, exchange, _other_rules(live.state, command.rules))
             return
+        if (finished or parked) and not live.consumers and live.manager is None:
+            live.inherit(*succession.news_for(live.state, finished, parked))
         live.answer(exchange, _opened(live.state), is_proposer=live.index > 0)
 
     def _defined(self, state: Subscription, rules: Rules, definition: str) -> list[Define]:

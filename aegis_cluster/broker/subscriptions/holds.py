@@ -7,13 +7,15 @@ is the same after a failover or a restore. Tasks that no queue has met yet are h
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.wire.messages.subscription_admin import AgedLog, RetentionHolds
 from aegis_cluster.wire.messages.subscriptions import StartOffset
 
 if TYPE_CHECKING:
+    from aegis_cluster.broker.subscriptions.commands import Key
     from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
     from aegis_cluster.ids import LogId
@@ -23,8 +25,8 @@ FULL_MS: Final = 3_000
 
 
 class FullLogs:
-    """The logs that refuse new messages. Tasks with a name do not go there directly, so their
-    coordinator has to refuse them."""
+    """The logs that refuse new messages. Delayed messages and tasks with a name do not go there
+    directly, so their coordinators have to refuse them."""
 
     def __init__(self) -> None:
         self._until_ms: dict[LogId, int] = {}
@@ -38,26 +40,46 @@ class FullLogs:
 
 
 def holds_of(
-    queues: Iterable[Subscription], tables: Iterable[TaskTable], logs: Sequence[AgedLog]
+    queues: Iterable[Subscription],
+    tables: Mapping[Key, TaskTable],
+    logs: Sequence[AgedLog],
 ) -> RetentionHolds:
     """Return the lowest offset that any of the queues or tables needs in each log."""
     by_topic: defaultdict[str, list[AgedLog]] = defaultdict(list)
     for aged in logs:
         by_topic[aged.topic].append(aged)
     needed: list[tuple[LogId, int]] = []
+    backlogs: list[tuple[LogId, int]] = []
     keys = set()
     for queue in queues:
         keys.add(queue.key)
-        if queue.keeps_unfinished:
-            needed += _needed_by(queue, by_topic)
-    for table in tables:
-        if table.ownership.key not in keys and table.awaits_queue:
-            needed += [(aged.log, table.lowest_needed(aged.log)) for aged in by_topic[table.topic]]
+        for log, offset in _needed_by(queue, by_topic):
+            needed.append((log, offset))
+            backlogs.append((log, _backlog_from(queue, tables.get(queue.key), log, offset)))
+    for key, table in tables.items():
+        if key not in keys and table.awaits_queue:
+            held = [(aged.log, table.lowest_needed(aged.log)) for aged in by_topic[table.topic]]
+            needed += held
+            backlogs += held
+    return RetentionHolds(_lowest(needed), _lowest(needed), _lowest(backlogs))
+
+
+def _lowest(offsets: Iterable[tuple[LogId, int]]) -> tuple[StartOffset, ...]:
     lowest: dict[LogId, int] = {}
-    for log, offset in needed:
+    for log, offset in offsets:
         lowest[log] = min(offset, lowest.get(log, offset))
-    holds = tuple(StartOffset(log, offset) for log, offset in lowest.items())
-    return RetentionHolds(holds, holds)
+    return tuple(StartOffset(log, offset) for log, offset in lowest.items())
+
+
+def _backlog_from(queue: Subscription, table: TaskTable | None, log: LogId, needed: int) -> int:
+    """Return the lowest offset of unfinished work, leaving out workflows that have begun."""
+    if table is None or log not in queue.progress or not table.workflows.needed.get(log):
+        return needed
+    progress = queue.progress[log]
+    spans = chain(((at, at + 1) for at in progress.open), progress.spilled)
+    others = (first for span in spans for first, _ in table.workflows.needed[log].gaps(*span))
+    parked = (offset for offset, _ in islice(progress.parked.after(-1), 1))
+    return min(chain([progress.first_undelivered()], others, parked))
 
 
 def _needed_by(

@@ -27,6 +27,7 @@ from aegis_cluster.broker.subscriptions.commands import (
     DelayedRetry,
     DeliveredRange,
     Drop,
+    InheritedFailure,
     InheritFromQueue,
     OffsetRun,
     OutboxBatchDelivered,
@@ -208,16 +209,25 @@ class LiveSubscription:
         table = manager.table
         done = succession.runs_in(table.inherited)
         cleared = InheritFromQueue(manager.key, table.handler, self.state.key.name)
+        self.inherit(done, table.parked if done else [], cleared)
+
+    def inherit(
+        self,
+        done: Sequence[OffsetRun],
+        parked: Sequence[InheritedFailure],
+        *last: SubscriptionCommand,
+    ) -> None:
+        """Settle these runs, and park these messages among them. Raises `Refused`."""
         key = self.state.key
-        pages = list(succession.in_pages(table.parked)) if done else []
         settled: list[SubscriptionCommand] = [Settle(key, done=tuple(done))]
-        for page in pages:
+        for page in list(succession.in_pages(parked)):
             reopened = tuple(Reopened(it.log, it.offset, it.deliveries, it.key) for it in page)
-            parked = tuple(Park(it.log, it.offset, it.reason) for it in page)
+            parks = tuple(Park(it.log, it.offset, it.reason) for it in page)
             again = RedeliverDeadLetters(key, self.log_ms, (), reopened)
-            self.append([*settled, again, Settle(key, parked=parked)])
+            self.append([*settled, again, Settle(key, parked=parks)])
             settled = []
-        self.append([*settled, cleared])
+        if settled or last:
+            self.append([*settled, *last])
         if done:
             self.coordinator.restart_dispatch(self)
 

@@ -25,6 +25,7 @@ from aegis_cluster.ids import SUBSCRIPTIONS_TOPIC, LogId
 from aegis_cluster.limits import (
     MIB,
     SUBSCRIPTION_IN_FLIGHT_MAX,
+    SUBSCRIPTION_REMEMBERED_RUNS_MAX,
     SUBSCRIPTION_REPORT_OFFSETS_MAX,
     TASK_VALUE_BYTES_MAX,
 )
@@ -37,9 +38,11 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.broker.subscriptions.commands import Key
     from aegis_cluster.broker.subscriptions.live import LiveSubscription
     from aegis_cluster.broker.subscriptions.subscription import Subscription
     from aegis_cluster.broker.subscriptions.tasks.lookup import Lookup
+    from aegis_cluster.broker.subscriptions.tasks.table import TaskTable
     from aegis_cluster.wire.descriptions import TopicInfo
 
 KEY_BYTES: Final = 4
@@ -147,6 +150,8 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
                     given=request.given,
                     definition=definition,
                     resumes=request.resumes is True,
+                    finished=request.finished or (),
+                    parked=request.parked or (),
                 )
             case "update", messages.StoredQueueSettings():
                 changes = {n: value for n, value in rules._asdict().items() if request.sets(n)}
@@ -246,6 +251,7 @@ class SubscriptionRequests(Coordinators[SubscriptionCoordinator]):
             former_dead_letters=state.former_dead_letters,
             declined=tuple(known.declined().most_common(REASONS_LISTED)),
             functions=() if live.manager is None else live.manager.runs.counted(),
+            finished=_finished(state) if request.with_finished is True else None,
         )
 
     def _parked(
@@ -295,6 +301,14 @@ def _progress(
         yield subscription_admin.PartitionProgress(
             partition, position, ahead, *counts, *losses, lowest, backlog_from
         )
+
+
+def _finished(state: Subscription) -> tuple[messages.Range, ...] | None:
+    runs = state.settled_runs()
+    is_unknown = any(progress.spill_set.messages for progress in state.progress.values())
+    if is_unknown or len(runs) > SUBSCRIPTION_REMEMBERED_RUNS_MAX:
+        return None
+    return tuple(messages.Range(*run) for run in runs)
 
 
 def _consumers(live: LiveSubscription) -> Iterator[subscription_admin.ConsumerState]:
@@ -349,7 +363,19 @@ def _list(
         for key, state in sorted(coordinator.state_machine.table.subscriptions.items())
         if not coordinator.is_orphan(state)
     ]
-    return subscription_admin.ListedSubscriptions(subscriptions=tuple(rows))
+    queues = coordinator.state_machine.table.subscriptions
+    unclaimed = tuple(
+        subscription_admin.UnclaimedTasks(
+            key.topic,
+            tuple(
+                messages.StartOffset(log, table.lowest_needed(log))
+                for log in coordinator.logs_of(key.topic)
+            ),
+        )
+        for key, table in _task_tables(coordinator).items()
+        if key not in queues and table.awaits_queue
+    )
+    return subscription_admin.ListedSubscriptions(tuple(rows), unclaimed)
 
 
 def _holds(
@@ -357,11 +383,16 @@ def _holds(
 ) -> subscription_admin.RetentionHolds:
     table = coordinator.state_machine.table
     queues = filterfalse(coordinator.is_orphan, table.subscriptions.values())
-    tasks = (
-        it for it in table.task_tables.values() if not coordinator.is_deleted(it.ownership.log)
-    )
     coordinator.full_logs.note(request.logs, coordinator.now_ms)
-    return holds_of(queues, tasks, request.logs)
+    return holds_of(queues, _task_tables(coordinator), request.logs)
+
+
+def _task_tables(coordinator: SubscriptionCoordinator) -> dict[Key, TaskTable]:
+    return {
+        table.ownership.key: table
+        for table in coordinator.state_machine.table.task_tables.values()
+        if not coordinator.is_deleted(table.ownership.log)
+    }
 
 
 def _messages_in(report: messages.ReportMessages | messages.Offer) -> int:

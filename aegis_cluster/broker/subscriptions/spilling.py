@@ -1,13 +1,13 @@
 """Moves messages with long delays out of a subscription's memory, and back when they are due.
 
-The idea: such a message is *spilled*. It counts as settled, and only its offset and its counts
+The idea: such a message is *spilled*. Only its offset and its counts
 wait, as a delayed message (`broker.delayed`) whose topic is this log. When that arrives, the
 message is open (deliverable) again, so no other reader of its topic notices anything.
 
     open ──Spill, AddToOutbox──▶ outbox ──batch──▶ `__later+` ──batch──▶ ReopenSpilled ──▶ open
 
-A task must not count as settled, nor a message that retention has to spare. So their queues *track*
-the spilled offsets, as ranges. The name of their spill set (see `Group`) ends with `TRACKED`.
+Retention has to spare the message, so its queue *tracks* the spilled offsets, as ranges. The name
+of the spill set (see `Group`) ends with `TRACKED`. Older releases also spilled messages untracked.
 
 The rule it protects: each step is one frame or one forwarded batch, so a message returns exactly
 once.
@@ -90,7 +90,7 @@ class LongDelays:
         if self._may_post and (overloaded := self.overloaded()):
             live = max(overloaded, key=lambda live: live.dispatcher.delayed)
             delayed = live.dispatcher.take_delayed(LONG_MS, AT_ONCE, live.now_ms)
-            live.append(spill(live.state, delayed, is_tracked=_needs_tracking(live)))
+            live.append(spill(live.state, delayed))
             self._post_index = live.index
             self._coordinator.wake(live.state.key)
             live.serve()
@@ -130,12 +130,8 @@ class LongDelays:
         return appended.index
 
 
-def _needs_tracking(live: LiveSubscription) -> bool:
-    return live.manager is not None or live.state.keeps_unfinished
-
-
 def spill(
-    state: Subscription, delayed: Iterable[tuple[int, LogId, int]], *, is_tracked: bool = False
+    state: Subscription, delayed: Iterable[tuple[int, LogId, int]]
 ) -> list[Spill | AddToOutbox]:
     """Return the commands for these messages, each with its remaining delay, log and offset."""
     groups: defaultdict[Group, list[SpilledMessage]] = defaultdict(list)
@@ -143,12 +139,13 @@ def spill(
     for delay_ms, log, offset in sorted(delayed):
         progress = state.of(log)
         count, not_counted, _, key = progress.open[offset]
-        spill_set = (progress.spill_set.name or state.token) + (TRACKED if is_tracked else "")
+        spill_set = (progress.spill_set.name or state.token) + TRACKED
         message = SpilledMessage(offset, count, not_counted, key, progress.is_replayed(offset))
         groups[-(-delay_ms // STEP_MS) * STEP_MS, state.key, log, spill_set].append(message)
         offsets[log].append(offset)
     spills = [
-        Spill(state.key, log, tuple(sorted(of_log)), is_tracked) for log, of_log in offsets.items()
+        Spill(state.key, log, tuple(sorted(of_log)), is_tracked=True)
+        for log, of_log in offsets.items()
     ]
     return [*spills, _post(groups)]
 

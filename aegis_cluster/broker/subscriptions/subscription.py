@@ -47,7 +47,6 @@ from aegis_cluster.broker.subscriptions.parking import Parked
 from aegis_cluster.broker.subscriptions.progress import Delivery, LogProgress, SentRange, SpillSet
 from aegis_cluster.broker.subscriptions.ranges import Ranges
 from aegis_cluster.limits import SUBSCRIPTION_SESSIONS_KEPT
-from aegis_cluster.wire.messages.subscriptions import GATEWAY_PREFIX
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId, ProducerId
@@ -147,11 +146,6 @@ class Subscription:
         if progress is None:
             progress = self.progress[log] = LogProgress()
         return progress
-
-    @property
-    def keeps_unfinished(self) -> bool:
-        """Whether its topic keeps the messages that it needs. A share group's does not."""
-        return not self.token.startswith(GATEWAY_PREFIX)
 
     @property
     def dead_letter_topics(self) -> list[str]:

@@ -93,6 +93,7 @@ class ReadBuffer:
             self._halt_run
         )
         self.delivery.tracks_processing = not self.claims  # those are never delivered again
+        self.last_acknowledged: ReceivedMessage | None = None
         self._taken: dict[Block, None] = {}
         """The blocks from which the items of `delivery` are."""
         self._run: tuple[MessageRun, Block, int] | None = None
@@ -401,13 +402,17 @@ class ReadBuffer:
         self._taken = {}
 
     def to_repeat(self) -> Sequence[ReceivedMessage | MessageBatch | Place]:
-        """End the last read, and return its unfinished items. In a group, these include the work
-        that an error has ended, unless the program has acknowledged it."""
+        """End the last read, and return its unfinished items. These include the work that an error
+        has ended, unless the program has acknowledged it."""
         delivery = self.delivery
         membership = self.membership
-        is_kept = membership is not None and membership.keeps_positions and not self.claims
-        if membership is None or not (is_kept and delivery.has_failed):
+        acknowledged, self.last_acknowledged = self.last_acknowledged, None
+        if self.claims or not delivery.has_failed:
             return delivery.take_back()
+        if membership is None or not membership.keeps_positions:
+            failed = offsets_of(delivery.failed())
+            is_skipped = acknowledged is not None and failed == offsets_of([acknowledged])
+            return delivery.take_back(repeats_failed=bool(failed) and not is_skipped)
         progress = membership.positions.current
         # A program that has settled the failed message knows that the earlier ones are done.
         is_open = any(

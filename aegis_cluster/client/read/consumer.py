@@ -335,6 +335,7 @@ class TopicConsumer:
     def handled(self, message: ReceivedMessage) -> None:
         """Mark a message as handled; `message.ack()` calls this. In transactions it has no effect:
         only `send_offsets` counts."""
+        self.buffer.last_acknowledged = message
         if self.membership is not None and not self.transactional.is_on:
             self.membership.positions.handled(
                 TopicPartition(message.topic, message.partition), message.offset

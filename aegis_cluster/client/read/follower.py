@@ -58,7 +58,7 @@ class TopicFollower(ABC):
         }
         if not any(new.values()):
             return
-        chunks = scan(cluster, info, new, lambda: deadline, Fetcher.next_batches)
+        chunks = scan(cluster, info, new, lambda: deadline, Fetcher.next_batches, allows_gaps=True)
         async with aclosing(chunks):
             async for partition, offsets, batches in chunks:
                 for record in (record for batch in batches for record in batch.records()):

@@ -150,7 +150,7 @@ async def _read(
     Raises `RequestTimeout` if the deadline passes before the ends are reached.
     """
     wanted = {partition: range(*ends) for partition, ends in ranges.items()}
-    chunks = scan(cluster, info, wanted, lambda: deadline, Fetcher.next_batches)
+    chunks = scan(cluster, info, wanted, lambda: deadline, Fetcher.next_batches, allows_gaps=True)
     async with aclosing(chunks):
         async for partition, offsets, batches in chunks:
             for record in chain.from_iterable(batch.records() for batch in batches):

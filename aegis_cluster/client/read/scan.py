@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Container,
+    Iterable,
+    Iterator,
+    Mapping,
+)
 from contextlib import aclosing
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeAlias, TypeVar
@@ -29,8 +36,6 @@ OnProgress: TypeAlias = "Callable[[int, int], object]"
 NEAR: Final = 256
 """Reading so many offsets costs about as much as another fetch."""
 
-log = logging.getLogger(__name__)
-
 
 class ScanChunk(NamedTuple, Generic[T]):
     """The batches with these offsets of a partition. They may have others at both ends."""
@@ -47,17 +52,23 @@ async def scan(
     deadline: Callable[[], float],
     take: Callable[[Fetcher, float], Awaitable[tuple[TopicPartition, list[T]] | None]],
     isolation: Isolation = Isolation.COMMITTED,
+    *,
+    allows_gaps: bool = False,
 ) -> AsyncGenerator[ScanChunk[T]]:
     """Yield the chunks of these ranges, in order within each partition, and for each key.
 
     deadline: the deadline of the next chunk.
     take: `Fetcher.next_batches` or `Fetcher.next_stored`.
+    allows_gaps: go on if retention overtakes the scan in the middle of a partition.
 
-    Raises `RequestTimeout`, `TopicNotFound`, `CorruptRecord`.
+    Raises `OffsetOutOfRange` in that case, `RequestTimeout`, `TopicNotFound`, `CorruptRecord`.
     """
+    begun: set[int] = set()
     for part in by_generation(info, ranges):
-        async with aclosing(_scan(cluster, info, part, deadline, take, isolation)) as chunks:
+        async with aclosing(_scan(cluster, info, part, deadline, take, isolation, begun)) as chunks:
             async for chunk in chunks:
+                if chunk.batches and not allows_gaps:
+                    begun.add(chunk.partition)
                 yield chunk
 
 
@@ -79,6 +90,7 @@ async def _scan(
     deadline: Callable[[], float],
     take: Callable[[Fetcher, float], Awaitable[tuple[TopicPartition, list[T]] | None]],
     isolation: Isolation,
+    begun: Container[int],
 ) -> AsyncGenerator[ScanChunk[T]]:
     left = {TopicPartition(info.name, number): rest for number, rest in ranges.items() if rest}
     fetcher = Fetcher(cluster, required=[info.name], isolation=isolation)
@@ -88,9 +100,15 @@ async def _scan(
             until = max(deadline(), cluster.delays.polls_until)  # a quota's delay is no timeout
             try:
                 fetched = await take(fetcher, until)
-            except OffsetOutOfRange:
+            except OffsetOutOfRange as error:
                 if (overtaken := fetcher.failed_partition) is None:
                     raise
+                if overtaken.partition in begun:
+                    raise OffsetOutOfRange(
+                        f"Retention has removed messages of {overtaken} while it was read, so the"
+                        " result would have a gap. Try again, or begin with later messages.",
+                        **error.details,
+                    ) from error
                 if not await _skip_removed(cluster, fetcher, overtaken, until):
                     raise
                 fetched = overtaken, []
@@ -126,7 +144,8 @@ async def records_at(
     for (number, _), near in groupby(sorted(positions), lambda at: (at[0], at[1] // NEAR)):
         offsets = {offset for _, offset in near}
         span = {number: range(min(offsets), max(offsets) + 1)}
-        async for chunk in scan(cluster, info, span, deadline, take, Isolation.UNCOMMITTED):
+        chunks = scan(cluster, info, span, deadline, take, Isolation.UNCOMMITTED, allows_gaps=True)
+        async for chunk in chunks:
             records = (record for batch in chunk.batches for record in batch.records())
             found |= {
                 (number, stored.offset): stored for stored in records if stored.offset in offsets
@@ -143,8 +162,5 @@ async def _skip_removed(
     start = offsets[partition.partition].log_start
     if start <= position:
         return False
-    log.warning(
-        "Offsets %d to %d of %s were removed before they were read.", position, start - 1, partition
-    )
     fetcher.seek(partition, start)
     return True

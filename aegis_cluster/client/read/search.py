@@ -239,7 +239,9 @@ class Searcher:
         search = self._search
         total = sum(map(len, self.ranges.values()))
         info = await self._cluster.topic(search.topic, self._deadline())
-        chunks = scan(self._cluster, info, ranges, self._deadline, Fetcher.next_batches)
+        chunks = scan(
+            self._cluster, info, ranges, self._deadline, Fetcher.next_batches, allows_gaps=True
+        )
         async with aclosing(chunks):
             async for partition, offsets, batches in chunks:
                 for batch in batches:

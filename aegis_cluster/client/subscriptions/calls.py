@@ -151,13 +151,14 @@ class SubscriptionCalls:
         definition: str = "",
         *,
         resumes: bool = False,
+        token: str = "",
     ) -> OpenReply:
         """Get the subscription.
 
         mode: `"look"`, which only reads it; `"have"`, which creates it at `starts` if it does not
             exist. Only `"look"` raises `SubscriptionNotFound`.
         """
-        token = uuid.uuid4().hex if mode == "have" else ""
+        token = (token or uuid.uuid4().hex) if mode == "have" else ""
         request = OpenSubscription(*self.key, mode, token, rules, starts, given=False)
         if definition:
             request = replace(request, changed=(), definition=definition, resumes=resumes)

@@ -24,6 +24,7 @@ from aegis_cluster.client.subscriptions.descriptions import (
     config_from,
     differing,
 )
+from aegis_cluster.client.subscriptions.handler_identity import HandlerIdentity
 from aegis_cluster.client.subscriptions.notices import LIMIT_OPTIONS
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import SUBSCRIPTION_DEFINITION_CHARS_MAX
@@ -44,6 +45,9 @@ class QueueDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
     selection: the messages that its consumers take, if they acknowledge all others unseen.
     created_ms: when the queue was created; 0 before release 0.8.
     is_observer: it leaves the topic's tasks to another queue.
+    handler_values: see `HandlerIdentity`.
+    names: for a renamed queue, the tokens of the queues that it was and is, by their names. A reset
+        changes a token, and so ends the relation.
     """
 
     options: dict[str, Any] = {}
@@ -53,6 +57,8 @@ class QueueDefinition(msgspec.Struct, frozen=True, omit_defaults=True):
     selection: str = ""
     created_ms: int = 0
     is_observer: bool = False
+    handler_values: str = ""
+    names: dict[str, str] = {}
 
     @classmethod
     def of(cls, opened: OpenReply) -> QueueDefinition:
@@ -104,7 +110,7 @@ class DeclaredQueue:
     """A queue as a program declares it.
 
     named: the options that were given; all of them for an object (`is_object`).
-    is_function: the handler is a function without state, so it does the same in any queue.
+    handler: the name in its `identity`.
     """
 
     topic: str
@@ -115,7 +121,7 @@ class DeclaredQueue:
     payload_type: str = ""
     functions: Mapping[str, str] | None = None
     selection: Selection | None = None
-    is_function: bool = False
+    identity: HandlerIdentity = HandlerIdentity()  # noqa: RUF009 - it is immutable
     is_object: bool = False
 
     @property
@@ -136,6 +142,7 @@ class DeclaredQueue:
             before,
             options=before.options | options,
             handler=self.handler,
+            handler_values=self.identity.values if functions is None else "",
             payload_type=self.payload_type,
             functions=functions,
             selection="",

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.message import StartAt
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
+    from aegis_cluster.wire.messages.subscription_admin import ListedSubscriptions
 
 RATE: Final = OptionKind(RATE_ALLOWED, lambda value: str(Rate.of(value)), is_kept=True)
 _REMOVED_OPTIONS: Final[dict[str, tuple[tuple[object, ...], str]]] = {
@@ -79,6 +80,7 @@ class PersistentConfig(Options):
         in a second.
     observer: this queue gets the topic's tasks as plain messages, beside the queue that runs them.
         It stores no results, and leaves out cancelled tasks.
+    renamed_from: the queue that this one continues, if its handler does not show that.
 
     These are stored with the subscription, and are the same for all of its consumers. A start
     applies those whose values in the code are new, so an operator's change outlasts restarts:
@@ -119,6 +121,7 @@ class PersistentConfig(Options):
     rate_limit_per_key: str | None = option(RATE)
     result_ttl: Seconds | None = option(duration(1, TASK_KEPT_MS_MAX), "1d")
     observer: bool = option(BOOLEAN, default=False)
+    renamed_from: str | None = option(TEXT)
 
     @property
     def ack_timeout_ms(self) -> int:
@@ -164,6 +167,7 @@ class PersistentOptions(PersistentChanges, total=False):
     max_in_flight: int
     start: StartAt
     observer: bool
+    renamed_from: str
 
 
 _OPTION_RULES: Final = QueueSettings.__struct_fields__[: len(PersistentChanges.__annotations__)]
@@ -329,7 +333,15 @@ async def listed(
 
     topic: None: those of all topics.
     """
-    replies = await ask_all(cluster, ListSubscriptions, deadline)
+    return await queues_in(
+        cluster, await ask_all(cluster, ListSubscriptions, deadline), topic, deadline
+    )
+
+
+async def queues_in(
+    cluster: ClusterClient, replies: list[ListedSubscriptions], topic: str | None, deadline: float
+) -> list[SubscriptionListing]:
+    """Return the result of `listed` from the replies of all coordinators."""
     rows = [SubscriptionListing(*row) for part in replies for row in part.subscriptions]
     rows = [row for row in rows if topic in (None, row.topic)]
     if unknown := sorted({row.topic for row in rows} - cluster.metadata.topics.keys()):

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import logging
+import uuid
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from aegis_cluster.client.message import now_ms
+from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.definitions import QueueDefinition
 from aegis_cluster.client.subscriptions.descriptions import RULE_OF
-from aegis_cluster.client.subscriptions.renaming import take_over
+from aegis_cluster.client.subscriptions.renaming import Succession, take_over
 from aegis_cluster.errors import ConfigError, Forbidden
+from aegis_cluster.limits import SUBSCRIPTION_INHERITED_MAX
+from aegis_cluster.wire.messages.subscriptions import FailedBefore, OpenSubscription
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
     from aegis_cluster.client.subscriptions.definitions import DeclaredQueue
-    from aegis_cluster.wire.messages.subscriptions import OpenReply, StartOffset
+    from aegis_cluster.wire.messages.subscriptions import OpenReply, QueueSettings, StartOffset
 
 log = logging.getLogger(__name__)
 
@@ -44,9 +47,13 @@ async def open_queue(
         after = declared.definition(before)
         return after.encode() if after.encode() != before.encode() else ""
 
-    first = declared.definition(QueueDefinition(created_ms=now_ms())).encode()
+    token = uuid.uuid4().hex
+    family = dict(succession.names, **{declared.name: token}) if succession.names else {}
+    first = declared.definition(QueueDefinition(created_ms=now_ms(), names=family)).encode()
     resumes = bool(declared.handler) and "start" not in declared.named
-    opened = await calls.open("have", deadline, rules, starts, first, resumes=resumes)
+    opened = await calls.open("have", deadline, rules, starts, first, resumes=resumes, token=token)
+    if succession.finished:
+        await _take_over_progress(calls, succession, rules, deadline)
     before = QueueDefinition.of(opened)
     changes = declared.compare(opened.rules, before)
     changed = {name: text for name, text in changes.changed.items() if name not in inherited}
@@ -67,3 +74,23 @@ async def open_queue(
         with suppress(Forbidden):  # a worker need not be allowed to change its queue
             return await calls.update(opened, rules, [], deadline, definition)
     return opened
+
+
+async def _take_over_progress(
+    calls: SubscriptionCalls, succession: Succession, rules: QueueSettings, deadline: float
+) -> None:
+    """Park and settle what the queue has parked and settled under its other names."""
+    request = OpenSubscription(
+        *calls.key, "have", uuid.uuid4().hex, rules, succession.starts, False, (), "", False
+    )
+    size = SUBSCRIPTION_INHERITED_MAX
+    for name, _ in succession.names:  # these come first, since they also count as finished
+        other = SubscriptionCalls(calls.cluster, calls.topic, name)
+        rows = await other.all_parked(deadline, unwritten=False)
+        failed = tuple(FailedBefore(row.log, row.offset, row.count, row.reason) for row in rows)
+        for start in range(0, len(failed), size):
+            page = failed[start : start + size]
+            await calls.ask(replace(request, finished=(), parked=page), deadline)
+    for start in range(0, len(succession.finished), size):
+        runs = succession.finished[start : start + size]
+        await calls.ask(replace(request, finished=runs), deadline)

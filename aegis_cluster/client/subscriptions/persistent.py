@@ -48,6 +48,7 @@ from aegis_cluster.client.subscriptions.descriptions import (
     listed,
 )
 from aegis_cluster.client.subscriptions.failures import class_of, in_one_line, texts_of
+from aegis_cluster.client.subscriptions.handler_identity import HandlerIdentity, declare
 from aegis_cluster.client.subscriptions.handlers import check_handler
 from aegis_cluster.client.subscriptions.hooks import add_framework_hooks
 from aegis_cluster.client.subscriptions.job_terms import RunConfig
@@ -70,8 +71,6 @@ from aegis_cluster.client.subscriptions.settling import (
 from aegis_cluster.client.subscriptions.task_runs import (
     cancelled_offsets,
     counted_function,
-    is_plain_function,
-    name_of_handler,
 )
 from aegis_cluster.client.tasks.results import encode_value, with_lists
 from aegis_cluster.client.topics import TOPIC_KIND, TopicConfig, create_topic
@@ -288,7 +287,6 @@ class PersistentSubscription(Generic[ModelT]):
             self._named += ["observer"] + ["start"] * (config.start != Offset.EARLIEST)
         """The options that were given: by keywords, or all by an object."""
         self._is_object = config is not None and not named
-        self._is_function = False
         self._decode = from_record if typed is None else typed.message
         self.typed = typed
         """Decodes the payloads, if they have a type. It is for this package."""
@@ -299,7 +297,7 @@ class PersistentSubscription(Generic[ModelT]):
         self._starting = asyncio.Lock()
         self._closed = False
         self.runner: Runner | None = None
-        self._handler_name = ""
+        self._handler = HandlerIdentity()
         self.functions: dict[str, str] | None = None
         """The signatures of a `TaskQueue`. It is for this package."""
         self.function_options: dict[str, TaskHeader] = {}
@@ -498,11 +496,11 @@ class PersistentSubscription(Generic[ModelT]):
             self.name,
             self._config or self.default_config,
             self._named,
-            self._handler_name,
+            self._handler.name,
             "" if self.typed is None else describe_type(self.typed.model.kind),
             self.functions,
             self.selection,
-            self._is_function,
+            self._handler,
             self._is_object,
         )
 
@@ -599,9 +597,10 @@ class PersistentSubscription(Generic[ModelT]):
     def name_handler(self, handler: object) -> None:
         """Name the handler before the queue opens, so that a renamed queue is recognised. It is
         for this package."""
-        if not self._handler_name:
-            self._handler_name = name_of_handler(handler)
-            self._is_function = is_plain_function(handler)
+        if isinstance(handler, HandlerIdentity):
+            self._handler = handler
+        elif not self._handler.name:
+            self._handler = declare(self.topic, self.name, handler)
 
     def _check_concurrency(self, config: RunConfig) -> None:
         most = (self._config or self.default_config).max_in_flight
@@ -751,7 +750,7 @@ class PersistentSubscription(Generic[ModelT]):
     def calls(self) -> SubscriptionCalls:
         """Sends the requests. It is for this package, and may change with any release."""
         calls = SubscriptionCalls(self._session.cluster, self.topic, self.name)
-        calls.handler = self._handler_name
+        calls.handler = self._handler.name
         calls.is_observer = self._config is not None and self._config.observer
         return calls
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.client.subscriptions.definitions import QueueDefinition
 from aegis_cluster.client.subscriptions.renaming import holder_of, queues_of
 from aegis_cluster.errors import Forbidden, SubscriptionNotFound
 
@@ -27,7 +28,8 @@ async def ensure_first_task_queue(queue: PersistentSubscription, deadline: float
         if await holder_of(cluster, queue.topic, deadline):
             return
         others = await queues_of(cluster, queue.topic, deadline)
-        if queue.name not in others and all(it.functions is None for it in others.values()):
+        is_first = all(QueueDefinition.of(it).functions is None for it in others.values())
+        if is_first and queue.name not in others:
             await queue.create()
 
 

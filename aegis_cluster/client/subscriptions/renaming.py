@@ -3,12 +3,17 @@
 A topic's tasks belong to one queue: its `TaskQueue`, or else its oldest queue. Others have to be
 observers. A deleted queue passes the tasks on to the next one, and a stopped queue to one with the
 same handler. All `TaskQueue`s have the same handler, so their functions identify them.
+
+A topic without tasks has no table that could move. There, a renamed queue takes over at each start
+what was finished under its other names, so that a rollback repeats nothing either.
 """
 
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from contextlib import aclosing, suppress
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
@@ -16,6 +21,7 @@ from aegis_cluster.client.connection.coordinators import exists
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.definitions import QueueDefinition
 from aegis_cluster.client.subscriptions.descriptions import listed
+from aegis_cluster.client.subscriptions.handler_identity import objects_of
 from aegis_cluster.client.tasks.calls import TaskClient
 from aegis_cluster.client.tasks.topic_scan import TopicScan
 from aegis_cluster.errors import ConfigError, Forbidden, SubscriptionNotFound, TopicNotFound
@@ -28,7 +34,8 @@ from aegis_cluster.wire.task_header import function_of
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.subscriptions.definitions import DeclaredQueue
-    from aegis_cluster.wire.messages.subscriptions import OpenReply
+    from aegis_cluster.wire.messages.subscription_admin import SubscriptionState
+    from aegis_cluster.wire.messages.subscriptions import OpenReply, Range
 
 LEAVING_S: Final = 12.0
 """A worker that was killed counts as running for up to ten seconds."""
@@ -42,6 +49,8 @@ class Succession(NamedTuple):
     opened: None if it was deleted, or is hidden from this user.
     may_continue: go on where the other queue has stopped.
     starts: where that is, in a topic without tasks.
+    finished: what is settled after these starts.
+    names: the queues that this one continues, with their tokens.
     refusal: why the queue must not start.
     is_temporary: the refusal ends with the other queue's workers.
     """
@@ -50,6 +59,8 @@ class Succession(NamedTuple):
     opened: OpenReply | None = None
     may_continue: bool = False
     starts: tuple[StartOffset, ...] = ()
+    finished: tuple[Range, ...] = ()
+    names: tuple[tuple[str, str], ...] = ()
     refusal: str = ""
     is_temporary: bool = False
 
@@ -69,9 +80,7 @@ async def holder_of(cluster: ClusterClient, topic: str, deadline: float) -> str:
     return tasks.holder
 
 
-async def queues_of(
-    cluster: ClusterClient, topic: str, deadline: float
-) -> dict[str, QueueDefinition]:
+async def queues_of(cluster: ClusterClient, topic: str, deadline: float) -> dict[str, OpenReply]:
     """Return the queues that could run a topic's tasks, as far as this user may see them."""
 
     async def opened(name: str) -> OpenReply | None:
@@ -80,18 +89,19 @@ async def queues_of(
         return None
 
     names = [queue.name for queue in await listed(cluster, topic, deadline)]
-    definitions = {
-        name: QueueDefinition.of(reply)
+    return {
+        name: reply
         for name, reply in zip(names, await map_concurrently(opened, names), strict=True)
-        if reply is not None and not reply.token.startswith(GATEWAY_PREFIX)
+        if reply is not None
+        and not (reply.token.startswith(GATEWAY_PREFIX) or QueueDefinition.of(reply).is_observer)
     }
-    return {name: stored for name, stored in definitions.items() if not stored.is_observer}
 
 
 async def rightful_queue(calls: SubscriptionCalls, deadline: float) -> str:
     """Return the queue that gets a topic's tasks if none has them: this one, unless another has
     precedence. "" for an observer that is alone."""
-    queues = await queues_of(calls.cluster, calls.topic, deadline)
+    opened = await queues_of(calls.cluster, calls.topic, deadline)
+    queues = {name: QueueDefinition.of(reply) for name, reply in opened.items()}
     own = None if calls.is_observer else queues.get(calls.name)
 
     def rank(name: str) -> tuple[bool, int, bool]:
@@ -115,30 +125,20 @@ async def succession_of(
         return Succession(refusal=_is_holder(declared) if other == declared.name else "")
     if other == declared.name:
         return Succession()
-    is_new = await look_up(SubscriptionCalls(cluster, topic, declared.name), deadline) is None
-    has_tasks = bool(other)
-    if not other and is_new:
-        other = await _queue_with_same_handler(cluster, declared, deadline)
     if not other:
-        return Succession()
+        return await _without_tasks(cluster, declared, deadline)
+    is_new = await look_up(SubscriptionCalls(cluster, topic, declared.name), deadline) is None
     calls = SubscriptionCalls(cluster, topic, other)
     try:
         if (opened := await look_up(calls, deadline)) is None:
-            return Succession(other, may_continue=has_tasks)
+            return Succession(other, may_continue=True)
     except Forbidden:
         return Succession(other, may_continue=True)  # its coordinator decides
     if refusal := await _difference(cluster, declared, other, opened, is_new, deadline):
         return Succession(other, refusal=refusal)
-    state = await calls.ask(DescribeSubscription(*calls.key), deadline)
-    if state.consumers:
+    if (await calls.ask(DescribeSubscription(*calls.key), deadline)).consumers:
         return Succession(other, refusal=_is_running(declared, other), is_temporary=True)
-    if has_tasks:
-        return Succession(other, opened, may_continue=True)
-    if any(progress.ahead or progress.replayed for progress in state.progress):
-        return Succession(other, refusal=_is_midway(declared, other))
-    logs = (await cluster.topic(topic, deadline)).partitions
-    starts = (StartOffset(logs[it.partition].log_id, it.position) for it in state.progress)
-    return Succession(other, opened, may_continue=True, starts=tuple(starts))
+    return Succession(other, opened, may_continue=True)
 
 
 async def take_over(cluster: ClusterClient, declared: DeclaredQueue, deadline: float) -> Succession:
@@ -150,26 +150,115 @@ async def take_over(cluster: ClusterClient, declared: DeclaredQueue, deadline: f
         await asyncio.sleep(0.5)
     if succession.may_continue and not succession.starts:
         tasks = TaskClient(cluster, await cluster.topic(declared.topic, deadline))
+        handler = declared.handler
+        if succession.opened and declared.config.renamed_from == succession.other:
+            handler = QueueDefinition.of(succession.opened).handler  # the table goes by that
         holder = await tasks.bind(
-            declared.name, deadline, creates=False, handler=declared.handler, is_new=True
+            declared.name, deadline, creates=False, handler=handler, is_new=True
         )
         if holder not in ("", declared.name):
             raise second_queue_error(declared.topic, declared.name, holder)
     return succession
 
 
-async def _queue_with_same_handler(
+async def _without_tasks(
     cluster: ClusterClient, declared: DeclaredQueue, deadline: float
-) -> str:
-    """Find the newest queue whose work this one would repeat, in a topic without tasks. A handler
-    with state may serve several queues."""
-    is_plain = declared.is_function and "start" not in declared.named
-    if declared.functions is None and not is_plain:
-        return ""
-    queues = await queues_of(cluster, declared.topic, deadline)
-    queues.pop(declared.name, None)  # another of its workers may have been faster
-    same = [name for name, stored in queues.items() if stored.handler == declared.handler]
-    return max(same, key=lambda name: queues[name].created_ms, default="")
+) -> Succession:
+    """Find what was finished under other names, in a topic that has only plain messages."""
+    is_own_start = declared.functions is None and "start" in declared.named
+    if not declared.config.renamed_from and (is_own_start or not declared.handler):
+        return Succession()
+    topic = declared.topic
+    queues = await queues_of(cluster, topic, deadline)
+    is_new = declared.name not in queues
+
+    async def described(name: str) -> SubscriptionState:
+        request = DescribeSubscription(topic, name, (), 0, of_group=False, with_finished=True)
+        return await SubscriptionCalls(cluster, topic, name).ask(request, deadline)
+
+    if not is_new:
+        names = _other_names(declared.name, queues)
+    elif other := _queue_with_same_handler(declared, queues):
+        if refusal := await _difference(cluster, declared, other, queues[other], True, deadline):
+            return Succession(other, refusal=refusal)
+        names = [other, *_other_names(other, queues)]
+    else:
+        for other in _queues_with_other_values(declared, queues):
+            if not (await described(other)).consumers:
+                return Succession(other, refusal=_is_unclear(declared, other), is_temporary=True)
+        return Succession()
+    if not names:
+        return Succession()
+    states = await map_concurrently(described, names)
+    for name, state in zip(names, states, strict=True):
+        if state.consumers:
+            return Succession(name, refusal=_is_running(declared, name), is_temporary=True)
+    if not is_new:
+        own = (await described(declared.name)).finished or ()
+        if all(_is_within(run, own) for state in states for run in state.finished or ()):
+            return Succession()
+    progress = states[0].progress
+    is_exact = states[0].finished is not None
+    if not is_exact and any(it.ahead or it.replayed for it in progress):
+        return Succession(names[0], refusal=_is_midway(declared, names[0]))
+    logs = (await cluster.topic(topic, deadline)).partitions
+    starts = (
+        StartOffset(logs[it.partition].log_id, (it.lowest or 0) if is_exact else it.position)
+        for it in progress
+    )
+    return Succession(
+        names[0],
+        queues[names[0]] if is_new else None,
+        may_continue=True,
+        starts=tuple(starts),
+        finished=tuple(run for state in states for run in state.finished or ()),
+        names=tuple((name, queues[name].token) for name in names),
+    )
+
+
+def _is_within(run: Range, runs: tuple[Range, ...]) -> bool:
+    """Whether one of these runs, which are in order, includes another."""
+    at = bisect_right(runs, (run.log, run.first), key=attrgetter("log", "first"))
+    return at > 0 and runs[at - 1].log == run.log and runs[at - 1].end >= run.end
+
+
+def _other_names(name: str, queues: dict[str, OpenReply]) -> list[str]:
+    """Return the queues that are this one under an earlier or later name."""
+    found: set[str] = set()
+    for reply in queues.values():
+        tokens = QueueDefinition.of(reply).names.items()
+        family = {it for it, token in tokens if it in queues and queues[it].token == token}
+        if name in family:
+            found |= family
+    return sorted(found - {name})
+
+
+def _queue_with_same_handler(declared: DeclaredQueue, queues: dict[str, OpenReply]) -> str:
+    """Find the newest queue whose work a new one would repeat."""
+    if declared.config.renamed_from:
+        return declared.config.renamed_from if declared.config.renamed_from in queues else ""
+
+    def is_same(name: str, stored: QueueDefinition) -> bool:
+        if stored.handler != declared.handler or declared.functions is not None:
+            return stored.handler == declared.handler
+        if (objects := objects_of(declared.topic, name)) is not None:
+            return objects == declared.identity.objects
+        return stored.handler_values == declared.identity.values
+
+    stored = {name: QueueDefinition.of(reply) for name, reply in queues.items()}
+    same = [name for name in stored if is_same(name, stored[name])]
+    return max(same, key=lambda name: stored[name].created_ms, default="")
+
+
+def _queues_with_other_values(declared: DeclaredQueue, queues: dict[str, OpenReply]) -> list[str]:
+    """Return the queues of other programs whose handler differs only in its values."""
+    return [
+        name
+        for name, reply in queues.items()
+        if QueueDefinition.of(reply).handler == declared.handler
+        and objects_of(declared.topic, name) is None
+        and not declared.config.renamed_from
+    ]
 
 
 async def _difference(
@@ -182,6 +271,8 @@ async def _difference(
 ) -> str:
     """Return why a queue is not the other one under a new name; "" if it may be."""
     stored = QueueDefinition.of(opened)
+    if declared.config.renamed_from == other and declared.functions is None:
+        return ""
     if not declared.handler or stored.handler not in ("", declared.handler):
         return str(second_queue_error(declared.topic, declared.name, other))
     if declared.functions is None:
@@ -234,6 +325,14 @@ def _is_running(declared: DeclaredQueue, other: str) -> str:
         f"The queue {other} runs the tasks of {declared.topic} with the same handler, so"
         f" {declared.name} would run them a second time. To rename it, stop the workers of {other}"
         " first. If both are to get every message, add observer=True."
+    )
+
+
+def _is_unclear(declared: DeclaredQueue, other: str) -> str:
+    return (
+        f"The stopped queue {other} of {declared.topic} has the handler of {declared.name} with"
+        f" other values, so {declared.name} may repeat its work. If it replaces {other}, add"
+        f" renamed_from={other!r}. If both are to get every message, add start='earliest'."
     )
 
 

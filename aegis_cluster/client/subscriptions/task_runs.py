@@ -6,14 +6,10 @@ the topic's *task table*. One queue holds that table; see `renaming`.
 
 from __future__ import annotations
 
-import hashlib
-import inspect
 import math
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
-from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.subscriptions.renaming import (
@@ -95,31 +91,6 @@ async def cancelled_offsets(
         views = zip(offsets, await tasks.views(asked, deadline), strict=True)
         cancelled |= {offset for offset, view in views if view.state == State.CANCELLED}
     return cancelled
-
-
-def is_plain_function(handler: object) -> bool:
-    """Whether a handler is a named function that has no values of its own, except an engine."""
-    if not isinstance(handler, FunctionType) or handler.__name__ == "<lambda>":
-        return False
-    inner = inspect.unwrap(handler)  # a decorator's wrapper always has a closure
-    if not isinstance(inner, FunctionType) or inner.__defaults__:
-        return False
-    try:
-        kinds = [type(cell.cell_contents) for cell in inner.__closure__ or ()]
-    except ValueError:  # a variable that has no value yet
-        return False
-    return all(kind.__name__ == "StreamingEngine" for kind in kinds)  # also the blocking one
-
-
-def name_of_handler(handler: object) -> str:
-    """Return a name by which a handler is recognised in another version of its program."""
-    while isinstance(handler, partial):
-        handler = handler.func
-    named = handler if hasattr(handler, "__qualname__") else type(handler)
-    name = f"{getattr(named, '__module__', '')}.{getattr(named, '__qualname__', '')}"
-    if isinstance(named, FunctionType) and named.__name__ == "<lambda>":
-        name += repr((named.__code__.co_names, named.__code__.co_freevars))
-    return hashlib.blake2b(name.encode(errors="replace"), digest_size=16).hexdigest()
 
 
 class TaskTableBinder:

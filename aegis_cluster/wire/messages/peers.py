@@ -169,6 +169,7 @@ RELAYED: Final = frozenset(
         Api.VERIFY_TRANSACTION,
         Api.TRANSACTION_OWNER,
         Api.LATER_SHIP,  # appends a batch to another log, without duplicates
+        Api.LATER_FULL,
         Api.SUBSCRIPTION_HOLDS,  # asks which records queues keep from retention
         Api.QUOTA_BOOK,  # reserves bytes of a quota
         Api.AUDIT_RECORD,

@@ -22,6 +22,7 @@ from aegis_cluster.wire.messages.base import (
     Message,
     Number,
     ProducerEpoch,
+    Request,
     ShortText,
     Text,
     TopicName,
@@ -136,6 +137,7 @@ class SubscriptionState(Message):
     taken_back: grows with each replay of dead letters.
     has_tasks: the queue keeps the states of its topic's tasks.
     declined: the most frequent reasons why workers cannot take waiting tasks, with their counts.
+    finished: the settled offsets in order, if they were asked for and are not too many.
     """
 
     token: Text
@@ -152,6 +154,7 @@ class SubscriptionState(Message):
     former_dead_letters: tuple[TopicName, ...] = ()
     declined: tuple[tuple[Text, Number], ...] = ()
     functions: tuple[FunctionRuns, ...] = ()
+    finished: tuple[Range, ...] | None = None
 
 
 class DescribeSubscription(SubscriptionRequest[SubscriptionState]):
@@ -167,6 +170,7 @@ class DescribeSubscription(SubscriptionRequest[SubscriptionState]):
     log_starts: tuple[tuple[Number, Number], ...] = ()
     running: Annotated[int, Meta(ge=0, le=RUNNING_LISTED_MAX)] | UnsetType = UNSET
     of_group: bool | UnsetType = UNSET
+    with_finished: bool | UnsetType = UNSET
 
 
 class Parked(Message):
@@ -342,8 +346,16 @@ class ListedSubscription(Message):
     parked: Number
 
 
+class UnclaimedTasks(Message):
+    """The offsets from which a topic keeps its tasks for a queue that does not exist yet."""
+
+    topic: Text
+    starts: tuple[StartOffset, ...]
+
+
 class ListedSubscriptions(Message):
     subscriptions: tuple[ListedSubscription, ...]
+    unclaimed: tuple[UnclaimedTasks, ...] = ()
 
 
 class ListSubscriptions(ListRequest[ListedSubscriptions]):
@@ -370,10 +382,12 @@ class RetentionHolds(Message):
     """The lowest offset that a queue still needs, for each log that has one.
 
     by_size: the same again. Nodes of release 0.7 let only these hold against a limit of size.
+    backlogs: where the work begins that counts toward such a limit, if not at `lowest`.
     """
 
     lowest: tuple[StartOffset, ...]
     by_size: tuple[StartOffset, ...] = ()
+    backlogs: tuple[StartOffset, ...] = ()
 
 
 class AskRetentionHolds(ListRequest[RetentionHolds]):
@@ -382,3 +396,11 @@ class AskRetentionHolds(ListRequest[RetentionHolds]):
     api = Api.SUBSCRIPTION_HOLDS
     home = SUBSCRIPTIONS_TOPIC
     logs: tuple[AgedLog, ...]
+
+
+class NoteFullLog(Request[EmptyReply]):
+    """Tell the leader of a `log` of `__later+` whether a log of one of its topics is full."""
+
+    api = Api.LATER_FULL
+    log: Log
+    about: AgedLog

@@ -20,6 +20,7 @@ from aegis_cluster.limits import (
     SUBSCRIPTION_DEAD_LETTERS_MAX,
     SUBSCRIPTION_DEFINITION_CHARS_MAX,
     SUBSCRIPTION_IN_FLIGHT_MAX,
+    SUBSCRIPTION_INHERITED_MAX,
     SUBSCRIPTION_REASON_CHARS_MAX,
     SUBSCRIPTION_REPORT_OFFSETS_MAX,
     SUBSCRIPTION_TRACE_CHARS_MAX,
@@ -53,6 +54,7 @@ KeyDigest = Annotated[bytes, Meta(max_length=KEY_DIGEST_BYTES)]
 DefinitionText = Annotated[str, Meta(max_length=SUBSCRIPTION_DEFINITION_CHARS_MAX)]
 """A program's declaration of its queue. Only clients read it."""
 
+_INHERITED: Final = Meta(max_length=SUBSCRIPTION_INHERITED_MAX)
 GATEWAY_PREFIX: Final = "kafka/"
 """Begins the names of a gateway's consumers, and the tokens of the queues that one has created."""
 
@@ -185,6 +187,21 @@ class OpenReply(Message):
     former_dead_letters: tuple[TopicName, ...] = ()
 
 
+class Range(Message):
+    log: Log
+    first: Number
+    end: Number
+
+
+class FailedBefore(Message):
+    """A message that a queue has parked under another name."""
+
+    log: Log
+    offset: Number
+    deliveries: Number
+    reason: Text
+
+
 class OpenSubscription(SubscriptionRequest[OpenReply]):
     """Open a subscription.
 
@@ -194,6 +211,8 @@ class OpenSubscription(SubscriptionRequest[OpenReply]):
     definition: stored with the new or changed rules; "" keeps the present one. Clients before
         release 0.7 send none.
     resumes: a new subscription leaves out what a deleted one of this name had finished.
+    finished, parked: what it has settled under other names. `have` applies them while it has no
+        consumers.
     """
 
     api = Api.SUBSCRIPTION_OPEN
@@ -205,17 +224,13 @@ class OpenSubscription(SubscriptionRequest[OpenReply]):
     changed: tuple[ShortText, ...] | UnsetType = UNSET
     definition: DefinitionText | UnsetType = UNSET
     resumes: bool | UnsetType = UNSET
+    finished: Annotated[tuple[Range, ...], _INHERITED] | UnsetType = UNSET
+    parked: Annotated[tuple[FailedBefore, ...], _INHERITED] | UnsetType = UNSET
 
     def sets(self, rule: str) -> bool:
         """Whether the request's value of this rule may be stored."""
         changed = QueueSettings.__struct_fields__[:5] if self.changed is UNSET else self.changed
         return self.mode != "update" or rule in changed
-
-
-class Range(Message):
-    log: Log
-    first: Number
-    end: Number
 
 
 class DeliveredRun(Range):

@@ -1,11 +1,10 @@
 """What a waiting run costs, and how it ends if its message is removed."""
 
 import asyncio
-from contextlib import suppress
 
 import pytest
 
-from aegis_cluster import Background, Postpone, TaskExpired, TaskFailed, TaskQueue, TopicFull
+from aegis_cluster import Background, Postpone, TaskExpired, TaskFailed, TaskQueue
 from aegis_cluster.broker.subscriptions.workflows.keeper import WorkflowKeeper
 from aegis_cluster.monitoring.consumer_collector import collector_of
 from aegis_cluster.monitoring.states import summary_of
@@ -71,9 +70,9 @@ def test_a_limit_of_size_spares_a_waiting_run_until_it_ends():
         task = await site.enqueue()
         await site.until("charge")
         call = {"headers": {"function": "run", "filler": "x" * 1_000}}
-        with suppress(TopicFull):
-            for _ in range(60):
-                await (await engine.enqueue("runs", {"number": 1}, **call)).result()
+        for _ in range(20):  # the waiting run does not count toward the limit
+            await (await engine.enqueue("runs", {"number": 1}, **call)).result()
+            await asyncio.sleep(0.5)
         assert await first_offset() == 0
         worker.kill()
         site.restart_nodes()

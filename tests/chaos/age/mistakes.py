@@ -10,9 +10,9 @@ from aegis_cluster.broker.groups.forgetting import DeletedTopicCleaner
 from aegis_cluster.broker.maintenance.compaction import Compaction
 from aegis_cluster.broker.maintenance.retention import Retention
 from aegis_cluster.broker.replica.settled import CleanPoint
+from aegis_cluster.broker.subscriptions import holds
 from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator
 from aegis_cluster.broker.subscriptions.dispatcher import Dispatcher
-from aegis_cluster.broker.subscriptions.subscription import Subscription
 from aegis_cluster.broker.transactions import coordinator
 from aegis_cluster.client.publish.accumulator import Accumulator
 from aegis_cluster.client.read.fetcher import Fetcher
@@ -57,7 +57,7 @@ def the_pause_of_a_reader_overflows(patch):
 
 
 def a_queue_holds_nothing(patch):
-    patch.setattr(Subscription, "keeps_unfinished", False)
+    patch.setattr(holds, "_needed_by", lambda *_: ())
 
 
 def a_worker_gives_up_in_an_outage(patch):

@@ -17,11 +17,13 @@ from aegis_cluster.broker.subscriptions.commands import (
     OffsetRun,
 )
 from aegis_cluster.ids import LogId
+from aegis_cluster.limits import SUBSCRIPTION_REASON_CHARS_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.commands import Key
     from aegis_cluster.broker.subscriptions.ranges import Ranges
     from aegis_cluster.broker.subscriptions.subscription import Subscription
+    from aegis_cluster.wire.messages.subscriptions import FailedBefore, Range
 
 PAGE_RUNS: Final = 10_000
 PAGE_PARKED: Final = 500
@@ -60,3 +62,28 @@ def parked_in(queue: Subscription) -> list[InheritedFailure]:
 
 def runs_in(offsets: dict[LogId, Ranges]) -> list[OffsetRun]:
     return [OffsetRun(log, *span) for log, spans in sorted(offsets.items()) for span in spans]
+
+
+def news_for(
+    queue: Subscription, finished: Sequence[Range], parked: Sequence[FailedBefore]
+) -> tuple[list[OffsetRun], list[InheritedFailure]]:
+    """Return what a queue of plain messages has yet to settle and park, of the work that was done
+    under its other names."""
+    settled = {log: progress.ahead.copy() for log, progress in queue.progress.items()}
+    for log, progress in queue.progress.items():  # this includes what was replayed since
+        settled[log].add(0, progress.position)
+    failures = {
+        (it.log, it.offset): InheritedFailure(
+            it.log, it.offset, it.deliveries, it.reason[:SUBSCRIPTION_REASON_CHARS_MAX], None
+        )
+        for it in parked
+        if it.log in settled and it.offset not in settled[it.log]
+    }
+    spans = [*map(tuple, finished), *((log, offset, offset + 1) for log, offset in failures)]
+    done = [
+        OffsetRun(log, *gap)
+        for log, first, end in spans
+        if log in settled and first < end
+        for gap in settled[log].gaps(first, end)
+    ]
+    return done, list(failures.values())

@@ -1,0 +1,170 @@
+"""A renamed queue of plain messages repeats nothing, whatever its handler is bound to."""
+
+import asyncio
+import sys
+from functools import partial
+
+import pytest
+
+from aegis_cluster import Background, ConfigError, Misuse, PermanentError, StreamingEngine, Worker
+from aegis_cluster.client.subscriptions import handler_identity
+from aegis_cluster.testing import simulated
+
+pytestmark = pytest.mark.simulation
+
+SENT = []
+BROKEN = set()
+
+
+class Mailer:
+    def __init__(self, host):
+        self.host = host
+
+    async def send(self, job):
+        if job.payload in BROKEN:
+            raise PermanentError("bounced")
+        if job.payload == "slow" and not SENT.count("last"):
+            await job.nack(delay=20)
+        else:
+            SENT.append(job.payload)
+
+    __call__ = send
+
+
+def closure(host):
+    async def send(job):
+        await Mailer(host).send(job)
+
+    return send
+
+
+HANDLERS = {
+    "method": lambda host: Mailer(host).send,
+    "object": Mailer,
+    "closure": closure,
+    "partial": lambda host: partial(Mailer.send, Mailer(host)),
+}
+
+
+@pytest.fixture
+def play():
+    SENT.clear()
+    BROKEN.clear()
+
+    def run(test):
+        async def main():
+            async with StreamingEngine.connect(world.bootstrap) as engine:
+                await engine.create_topic("mails", partitions=2)
+                await test(engine)
+
+        with simulated(1, nodes=1) as world:
+            world.run(main(), timeout=900)
+
+    return run
+
+
+async def deploy(engine, name, handler, *payloads, **options):
+    """Run a worker as a new process would."""
+    handler_identity._DECLARED.clear()
+    async with Background(engine, Worker("mails", name, handler, **options)):
+        for payload in payloads:
+            await engine.publish("mails", payload, key="ann")
+        await asyncio.sleep(5)
+
+
+@pytest.mark.parametrize("kind", HANDLERS)
+def test_renamings_and_rollbacks_repeat_nothing(play, kind):
+    async def test(engine):
+        for number, name in enumerate(["old", "new", "old", "new", "third", "old"]):
+            await engine.publish("mails", 2 * number)
+            await deploy(engine, name, HANDLERS[kind]("smtp"), 2 * number + 1)
+        assert sorted(SENT) == [*range(12)]
+
+    play(test)
+
+
+@pytest.mark.parametrize("kind", HANDLERS)
+def test_two_queues_of_one_program_each_get_every_message(play, kind):
+    async def test(engine):
+        handlers = {name: HANDLERS[kind](name) for name in ("sales", "support")}
+        await engine.publish("mails", "hello")
+        for name, handler in handlers.items():
+            async with Background(engine, Worker("mails", name, handler)):
+                await asyncio.sleep(5)
+        assert SENT == ["hello", "hello"]
+
+    play(test)
+
+
+@pytest.mark.parametrize(
+    ("remedy", "sent"), [({"renamed_from": "old"}, [1, 2]), ({"start": "earliest"}, [1, 1, 2])]
+)
+def test_only_the_user_knows_what_other_values_mean(play, remedy, sent):
+    async def test(engine):
+        await deploy(engine, "old", closure("a"), 1)
+        with pytest.raises(ConfigError, match=r"renamed_from='old'.*start='earliest'"):
+            await deploy(engine, "new", closure("b"))
+        await deploy(engine, "new", closure("b"), 2, **remedy)
+        assert sent == SENT
+
+    play(test)
+
+
+def test_tasks_follow_a_queue_whose_handler_is_renamed_too(play):
+    async def test(engine):
+        await engine.enqueue("mails", 1)
+        await deploy(engine, "old", closure("a"))
+        task = await engine.enqueue("mails", 2)
+        await deploy(engine, "new", Mailer("a").send, renamed_from="old")
+        assert ((await task.status()).state, SENT) == ("succeeded", [1, 2])
+
+    play(test)
+
+
+def test_unfinished_and_parked_messages_move_to_the_new_name(play):
+    async def test(engine):
+        BROKEN.add("bad")
+        await deploy(engine, "old", closure("a"), "bad", "slow", "last")
+        await deploy(engine, "new", closure("a"))
+        queue = engine.persistent_subscription("mails", "new")
+        assert [it.message.payload for it in await queue.parked()] == ["bad"]
+        BROKEN.clear()
+        await queue.replay_parked()  # the next start must not park it again
+        await deploy(engine, "new", closure("a"))
+        assert SENT == ["last", "slow", "bad"]
+
+    play(test)
+
+
+def test_a_reset_is_not_undone_by_the_old_name(play):
+    async def test(engine):
+        await deploy(engine, "old", closure("a"), 1)
+        await deploy(engine, "new", closure("a"))
+        await engine.persistent_subscription("mails", "new").reset("earliest")
+        await deploy(engine, "new", closure("a"))
+        assert SENT == [1, 1]
+
+    play(test)
+
+
+def test_a_rollback_waits_for_the_workers_of_the_new_name(play):
+    async def test(engine):
+        await deploy(engine, "old", closure("a"), 1)
+        async with Background(engine, Worker("mails", "new", closure("a"))):
+            await asyncio.sleep(3)
+            with pytest.raises(ConfigError, match="stop the workers of new"):
+                await deploy(engine, "old", closure("a"))
+
+    play(test)
+
+
+def test_a_notebook_refuses_a_second_version_of_a_running_worker(play, monkeypatch):
+    monkeypatch.setattr(sys, "ps1", ">>> ", raising=False)
+
+    async def test(engine):
+        async with Background(engine, Worker("mails", "senders", closure("a"))):
+            await asyncio.sleep(1)
+            with pytest.raises(Misuse, match="already runs here with other code"):
+                await engine.persistent_subscription("mails", "senders").run(Mailer("a").send)
+
+    play(test)
