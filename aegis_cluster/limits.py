@@ -391,6 +391,10 @@ QUOTAS_MAX: Final = 4_000
 QUOTA_NAME_CHARS_MAX: Final = 255
 TOKENS_MAX: Final = 1_000
 TOKEN_NOTE_CHARS_MAX: Final = 100
+NOTES_MAX: Final = 10_000
+NOTES_PER_OWNER_MAX: Final = 200
+"""A user's sessions of the dashboard, and again the forms that they have sent. The oldest go."""
+NOTE_BYTES_MAX: Final = 2_000
 
 # ACLs ("rules")
 RULES_MAX: Final = 40_000

@@ -136,6 +136,10 @@ DECLARED_TOPICS: Final = FormatFeature(
     "the metadata", "the options that a program has declared for a topic", 8
 )
 COMMIT_NOTES: Final = FormatFeature("requests", "the note in a commit of a group's offsets", 8)
+GATEWAY_NOTES: Final = FormatFeature(
+    "`__cluster` and its snapshots", "the sessions and recent forms of the dashboard", 8
+)
+RUNNING_STEPS: Final = FormatFeature("requests", "the steps that a workflow is running", 8)
 FULL_TOPICS: Final = FormatFeature("requests", "the notice that a topic is full of work", 8)
 OWN_MARKS: Final = FormatFeature(
     "repartition topics of processors", "a record's own watermark", 8, is_passed_over=True

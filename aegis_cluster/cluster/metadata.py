@@ -19,6 +19,7 @@ from aegis_cluster.security.acl.model import Mode, Rule
 from aegis_cluster.wire import commands, descriptions
 from aegis_cluster.wire.descriptions import NodeInfo, TopicInfo, TopicSettings
 from aegis_cluster.wire.growth import Growth
+from aegis_cluster.wire.messages.notes import Note
 from aegis_cluster.wire.messages.quotas import Quota
 from aegis_cluster.wire.messages.tokens import Token
 from aegis_cluster.wire.messages.users import User, user_to_fields
@@ -153,6 +154,14 @@ class ChangeTokens(Command, frozen=True, tag="change_tokens"):
     added: tuple[Token, ...]
     removed: tuple[str, ...]
     version = 3
+
+
+class ChangeNotes(Command, frozen=True, tag="change_notes"):
+    """Removes notes of gateways by their keys, and then adds others."""
+
+    added: tuple[Note, ...]
+    removed: tuple[str, ...]
+    version = 8
 
 
 class NodeState(StrEnum):

@@ -23,6 +23,7 @@ from aegis_cluster.cluster.metadata import (
     AssignReplicas,
     ChangeGrants,
     ChangeGrowth,
+    ChangeNotes,
     ChangeRules,
     ChangeTokens,
     Command,
@@ -76,6 +77,7 @@ from aegis_cluster.wire.descriptions import (
     topic_from_fields,
     topic_to_fields,
 )
+from aegis_cluster.wire.messages.notes import Note
 from aegis_cluster.wire.messages.quotas import Entity, Quota
 from aegis_cluster.wire.messages.tokens import Token
 from aegis_cluster.wire.messages.users import User, user_to_fields
@@ -145,6 +147,7 @@ class MetadataTable:
     """The public keys of credentials, each with its user."""
     following: dict[str, None] = stored({}, "following", _NAMES, is_restored=False)
     """The topics that get more replicas as nodes are added; see `following`."""
+    notes: dict[str, Note] = stored({}, "notes", pairs(Note), is_restored=False)
 
     # These are computed from the topics.
     _by_log: dict[LogId, tuple[str, int]] = stored({}, None, is_restored=False)
@@ -209,7 +212,14 @@ class MetadataTable:
                 self.next_producer_id = ProducerId(first + count)
             case Finalize(release):
                 self.release = max(self.release, release)
-            case SetUser() | RemoveUser() | ChangeTokens() | RevokeKeys() | IssueKey():
+            case (
+                SetUser()
+                | RemoveUser()
+                | ChangeTokens()
+                | ChangeNotes()
+                | RevokeKeys()
+                | IssueKey()
+            ):
                 self._apply_to_users(command)
             case ChangeRules() | ChangeGrants() | SetMode():
                 self._apply_to_acls(command)
@@ -251,6 +261,10 @@ class MetadataTable:
                 self.tokens |= {token.id: token for token in tokens}
                 for token_id in token_ids:
                     del self.tokens[token_id]
+            case ChangeNotes(notes, keys):
+                for key in keys:
+                    del self.notes[key]
+                self.notes |= {note.key: note for note in notes}
             case RevokeKeys(name, keys):
                 self.revoked_keys |= dict.fromkeys(keys, name)
             case IssueKey(name, public):

@@ -22,6 +22,7 @@ from aegis_cluster.client.admin.acls import AclCache
 from aegis_cluster.client.audit import Auditor
 from aegis_cluster.errors import AegisError
 from aegis_cluster.http.authentication import Logins, read_login, unauthorized
+from aegis_cluster.http.notes import Notes
 from aegis_cluster.http.proxy import NO_PROXY, Proxy
 from aegis_cluster.http.responses import path_parameter
 from aegis_cluster.http.sessions import SESSION_HEADER, Sessions
@@ -146,6 +147,7 @@ class AccessControl:
         self._warning = RepeatedWarning(log)
         self.acls = AclCache(session.cluster)
         self.logins = Logins(session, self._login_failed)
+        self.notes = Notes(None if self.is_local else session)
         self._auditor = Auditor(session.cluster, self._tasks)
         self._auditor.listen(self.acls.authorizer, LISTENER)
 
@@ -172,6 +174,7 @@ class AccessControl:
 
     async def close(self) -> None:
         await self._tasks.close()
+        await self.notes.close()
         await self.logins.close()
 
 

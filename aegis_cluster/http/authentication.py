@@ -100,7 +100,7 @@ def headers_for(request: Request, refusal: Refusal) -> Mapping[str, str]:
     return refusal.headers
 
 
-def _unchecked(error: AegisError) -> Refusal:
+def unchecked(error: AegisError) -> Refusal:
     return Refusal(503, f"The credentials cannot be checked now. {error}", {"retry-after": "1"})
 
 
@@ -161,7 +161,7 @@ class Logins:
         try:
             exists = await self._look_for(user, credential_id, cluster.deadline_in(ANSWER_S))
         except AegisError as error:
-            raise _unchecked(error) from None
+            raise unchecked(error) from None
         self._existing = {key: until for key, until in self._existing.items() if until > now}
         if exists:
             self._existing[user, credential_id] = now + RECHECK_S
@@ -189,7 +189,7 @@ class Logins:
                     429, "Too many authentications are pending; try again.", {"retry-after": "1"}
                 )
         except AegisError as error:
-            return _unchecked(error)
+            return unchecked(error)
         finally:
             del self._checks[key]
         if proved is None:

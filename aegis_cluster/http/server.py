@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
-import secrets
 import socket
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -21,7 +20,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
 from aegis_cluster.basics.concurrency.tasks import Tasks
-from aegis_cluster.client.gateway_start import cluster_of, link_keys
+from aegis_cluster.client.gateway_start import cluster_of
 from aegis_cluster.client.session import Session
 from aegis_cluster.config import StreamingConfig
 from aegis_cluster.host import system
@@ -136,19 +135,13 @@ class HttpGateway:
         watch = ClusterMonitor(session)
         watch.start_recording()
         self._close.append(watch.close)
-        self._sessions = self._new_sessions()
+        given = self._given
+        is_https = bool(given.certificate) or given.public_url.startswith("https:")
+        self._sessions = Sessions(
+            self.gate.logins, self.gate.notes, given.cluster_id, is_https=is_https
+        )
         self._routes[:0] = page_routes()
         return dashboard_routes(watch)
-
-    def _new_sessions(self) -> Sessions:
-        """Sessions are signed with the gateway's key, so they outlast its process."""
-        given = self._given
-        secret, owner = secrets.token_urlsafe(), f"{given.cluster_id} {given.node}"
-        if given.has_keys:
-            pair = link_keys(given).own
-            secret, owner = pair.secret, pair.public
-        is_https = bool(given.certificate) or given.public_url.startswith("https:")
-        return Sessions(self.gate.logins, secret, owner, is_https=is_https)
 
     async def close(self) -> None:
         for close in self._close:

@@ -116,6 +116,8 @@ class Api(IntEnum):
     TOKEN_ADD = 230
     TOKEN_REMOVE = 231
     TOKEN_LIST = 232
+    NOTE_SET = 233  # NOTE: a value that gateways share
+    NOTE_READ = 234
 
     NODE_CHANGE = 130
     REBALANCE = 131

@@ -13,6 +13,7 @@ from aegis_cluster.cluster.metadata import (
     AssignReplicas,
     ChangeGrants,
     ChangeGrowth,
+    ChangeNotes,
     ChangeRules,
     ChangeTokens,
     Command,
@@ -52,6 +53,7 @@ from aegis_cluster.wire.descriptions import (
     TopicSettings,
 )
 from aegis_cluster.wire.growth import Growth
+from aegis_cluster.wire.messages.notes import Note
 from aegis_cluster.wire.messages.quotas import Entity, Quota
 from aegis_cluster.wire.messages.tokens import Token
 from aegis_cluster.wire.messages.users import Credential, User
@@ -162,6 +164,10 @@ STORED_FIELDS = [
     (
         ChangeGrowth("t", Growth(1, 0, ((5, 6),)), PLACEMENTS),
         [7, "change_growth", "t", [1, 0, [[5, 6]]], PLACED],
+    ),
+    (
+        ChangeNotes((Note("3f", "ann", b"x", 2),), ("4a",)),
+        [8, "change_notes", [["3f", "ann", b"x", 2]], ["4a"]],
     ),
     (SetFollowing(("t",), True), [8, "set_following", ["t"], True]),
     (SetRebalancing(True), [3, "set_rebalancing", True]),

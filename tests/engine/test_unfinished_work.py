@@ -274,12 +274,12 @@ def test_a_caught_error_skips_no_message_without_stored_offsets(run, options, re
             seen.append(message.payload)
             if seen.count(message.payload) == 2:
                 await message.ack()  # gives it up
-            raise ValueError
+            raise ValueError("broken")
 
-        await engine.publish_many("jobs", "ab")
+        await engine.publish_many("jobs", ["a", "b"])
         async with engine.subscribe("jobs", start="earliest", **options) as subscriber:
             for _ in range(4):
-                with pytest.raises(ValueError):
+                with pytest.raises(ValueError, match="broken"):
                     await loop(subscriber, handle)
         assert seen == [*"aabb"]
 

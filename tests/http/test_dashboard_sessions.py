@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from contextlib import suppress
 from functools import partial
 
 import pytest
 
+from aegis_cluster import Background, SignalTimeout, TaskQueue, versions
 from aegis_cluster.client.admin.tokens import remove_token
+from aegis_cluster.cluster.metadata_table import MetadataTable
+from aegis_cluster.cluster.notes import set_note
 from aegis_cluster.http import sessions
 from aegis_cluster.http.authentication import RECHECK_S
 from aegis_cluster.http.ui import tasks
+from aegis_cluster.limits import NOTES_PER_OWNER_MAX
+from aegis_cluster.testing.simulator.gateways import HTTP_PORT
+from aegis_cluster.wire.messages.notes import Note
 from tests.http.test_dashboard import ask, look, until
 from tests.http.test_logins import PASSWORD, with_password
 
@@ -77,6 +85,111 @@ def test_a_change_with_the_same_key_user_and_body_is_made_once():
         for visitor, key, name in ((bob, "a", "t"), (admin, "a", "u"), (admin, "b", "v")):
             assert await create(visitor, key, name) == 200
         assert {"t", "u", "v"} <= {*await site.engine.list_topics()}
+
+    look(test)
+
+
+def at_node(visitor, number):
+    address = (f"node-{number}", HTTP_PORT)
+    if isinstance(visitor, partial):
+        return partial(visitor.func._replace(address=address), **visitor.keywords)
+    return visitor._replace(address=address)
+
+
+def test_a_session_holds_and_ends_on_all_nodes():
+    async def test(site, _):
+        await with_password(site)
+        first = await sign_in(site, "ann", PASSWORD)
+        everywhere = [at_node(first, number) for number in (1, 2, 3)]
+        assert [(await it("GET /ui/api/me")).status for it in everywhere] == [200] * 3
+        assert (await everywhere[1]("DELETE /ui/session")).status == 200
+        assert await statuses(*everywhere) == [401] * 3
+
+    look(test, nodes=3)
+
+
+def test_without_a_controller_one_can_sign_in_and_out():
+    async def test(site, _):
+        await with_password(site)
+        earlier = await sign_in(site, "ann", PASSWORD)
+        assert await statuses(earlier) == [200]
+        for node in site.world.nodes[1:]:
+            node.kill()
+        await asyncio.sleep(10)
+        later = await sign_in(site, "ann", PASSWORD)
+        assert (await earlier("DELETE /ui/session")).status == 200
+        assert await statuses(earlier, later) == [401, 200]
+        for node in site.world.nodes[1:]:
+            node.start()
+        await asyncio.sleep(40)
+        assert await statuses(at_node(earlier, 2), at_node(later, 2)) == [401, 200]
+
+    look(test, nodes=3)
+
+
+def test_a_form_acts_once_on_any_node_and_again_after_a_failure():
+    async def test(site, admin):
+        async def delete(number):
+            answer = await at_node(admin, number)("DELETE /ui/api/topics/t", idempotency_key="a")
+            return answer.status
+
+        assert await delete(1) == 404
+        await site.engine.create_topic("t")
+        assert await asyncio.gather(delete(1), delete(2)) == [200, 200]
+        assert "t" not in await site.engine.list_topics()
+        await site.engine.create_topic("t")
+        assert await delete(3) == 200
+        assert "t" in await site.engine.list_topics()
+
+    look(test, nodes=3)
+
+
+def test_a_flood_of_notes_pushes_out_only_those_of_its_owner():
+    table = MetadataTable(release=versions.NEWEST)
+    owners = ["ann", "expired", *["bob"] * (NOTES_PER_OWNER_MAX + 50)]
+    for index, owner in enumerate(owners, 1):
+        note = Note(str(index), owner, b"x", 3 if owner == "expired" else 10_000 + index)
+        table.apply(index, set_note(table, note, index, replaces=False))
+    assert Counter(it.owner for it in table.notes.values()) == {
+        "ann": 1,
+        "bob": NOTES_PER_OWNER_MAX,
+    }
+
+
+def test_two_nodes_need_attention():
+    async def test(site, admin):
+        body = await until(admin, "/cluster", lambda body: len(body["attention"]) == 1)
+        assert body["attention"][0].startswith("two nodes cannot survive the loss of either")
+
+    look(test, nodes=2)
+
+
+def test_a_running_step_and_a_wait_that_has_timed_out_are_named():
+    tasks = TaskQueue("jobs", "workers")
+    may_end = asyncio.Event()
+
+    async def charge():
+        await may_end.wait()
+
+    @tasks.workflow
+    async def order():
+        job = tasks.current_job
+        with suppress(SignalTimeout):
+            await job.wait_for("approval", timeout=2)
+        await job.step("charge", charge)
+
+    async def test(site, admin):
+        async def states():
+            body = await ask(admin, f"/tasks/jobs/steps?id={task.id}")
+            return [(step["name"], step["state"]) for step in body["steps"]]
+
+        async with Background(site.engine, tasks):
+            task = await order.enqueue()
+            await asyncio.sleep(20)
+            assert await states() == [("approval", "timed out"), ("charge", "running")]
+            may_end.set()
+            await task.result()
+            assert await states() == [("approval", "timed out"), ("charge", "done")]
 
     look(test)
 

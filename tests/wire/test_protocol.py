@@ -230,6 +230,7 @@ def test_api_numbers_never_change() -> None:
     quotas = "QUOTA_CHANGE QUOTA_LIST QUOTA_BOOK AUDIT_RECORD QUOTA_USAGE"
     later |= {name: 220 + at for at, name in enumerate(quotas.split())}
     later |= {"TOKEN_ADD": 230, "TOKEN_REMOVE": 231, "TOKEN_LIST": 232}
+    later |= {"NOTE_SET": 233, "NOTE_READ": 234}
     later |= {"KEY_ISSUE": 208, "STANDING": 250, "FOUND": 251, "DISK_MARK": 252}
     later |= {"LATER_CANCEL": 240, "LATER_LIST": 241, "LATER_COUNT": 242, "LATER_SHIP": 243}
     later |= {"LATER_FULL": 244}

@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.broker.metadata.requests import reply_with_log_index
 from aegis_cluster.cluster import users
+from aegis_cluster.cluster.notes import set_note
 from aegis_cluster.errors import NotReady
+from aegis_cluster.wire.messages.notes import AskNote, FoundNote, SetNote
 from aegis_cluster.wire.messages.tokens import AddToken, AskTokens, RemoveToken, Tokens
 from aegis_cluster.wire.messages.users import AskUsers, RemoveUser, SetUser, Users
 
@@ -32,6 +34,8 @@ class UserRequests:
                 AddToken: self._add_token,
                 RemoveToken: self._remove_token,
                 AskTokens: self._ask_tokens,
+                SetNote: self._set_note,
+                AskNote: self._ask_note,
             }
         )
 
@@ -64,6 +68,15 @@ class UserRequests:
         exchange.reply(
             Tokens(tokens=sorted(tokens, key=lambda token: (token.created_ms, token.id)))
         )
+
+    def _set_note(self, exchange: Exchange, request: SetNote) -> None:
+        self._controller.submit(
+            lambda table: set_note(table, request.note, request.now_ms, replaces=request.replaces),
+            reply_with_log_index(exchange),
+        )
+
+    def _ask_note(self, exchange: Exchange, request: AskNote) -> None:
+        exchange.reply(FoundNote(self._fresh_table().notes.get(request.key)))
 
     def _fresh_table(self) -> MetadataTable:
         if not self._metadata.is_fresh:  # it may have users that were removed while it was down

@@ -55,6 +55,7 @@ class InventoryRequests:
             table = whole_table(env).copy()
             table.users = {}
             table.tokens = {}
+            table.notes = {}
             packed = pack_body(list(table.slices()))
         highest: dict[LogId, int] = {}
         if request.with_positions:

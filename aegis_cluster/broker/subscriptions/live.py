@@ -72,6 +72,7 @@ from aegis_cluster.limits import SUBSCRIPTION_PARKED_MAX, TASK_KEPT_MS_MAX
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages import subscriptions as messages
 from aegis_cluster.wire.messages.base import EmptyReply
+from aegis_cluster.wire.messages.tasks import RunningStep
 from aegis_cluster.wire.task_header import KEY_DIGEST_BYTES, NO_KEY, OPTIONS_SHIFT, key_in
 
 if TYPE_CHECKING:
@@ -120,6 +121,10 @@ class LiveSubscription:
 
     key_ids_max: int = 0
     """Above so many key IDs, the unused ones are removed."""
+    _steps: dict[tuple[LogId, int], tuple[int, int, tuple[RunningStep, ...]]] = field(
+        default_factory=dict
+    )
+    """The running steps of workflows, with their delivery and the time of their report."""
 
     @property
     def tasks(self) -> TaskDispatcher | None:
@@ -230,6 +235,23 @@ class LiveSubscription:
             self.append([*settled, *last])
         if done:
             self.coordinator.restart_dispatch(self)
+
+    def note_steps(
+        self, position: tuple[LogId, int], count: int, steps: tuple[RunningStep, ...]
+    ) -> None:
+        """Remember the steps that a delivery of a workflow is running."""
+        holds = self.dispatcher.holds
+        if len(self._steps) > 2 * self.dispatcher.held:
+            self._steps = {at: it for at, it in self._steps.items() if holds(*at, it[0])}
+        if holds(*position, count):
+            self._steps[position] = count, self.now_ms, steps
+
+    def steps_at(self, position: tuple[LogId, int]) -> tuple[RunningStep, ...]:
+        count, since_ms, steps = self._steps.get(position, (0, 0, ()))
+        if not self.dispatcher.holds(*position, count):
+            return ()
+        passed_ms = self.now_ms - since_ms
+        return tuple(RunningStep(it.name, it.occurrence, it.for_ms + passed_ms) for it in steps)
 
     def attempt_under(self, lock: Lock) -> tuple[str, int]:
         """Return the process that has a lock, and since when by the log's clock; "" and 0 if that

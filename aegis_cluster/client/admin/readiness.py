@@ -137,7 +137,8 @@ def not_ready(snapshot: StatusSnapshot) -> list[str]:
 def lasting_risks(
     snapshot: StatusSnapshot, sees: Callable[[str], bool] = lambda _: True
 ) -> list[str]:
-    """Return the topics' lack of replicas, which may last until an operator acts."""
+    """Return the lack of replicas or nodes, which may last until an operator acts. A single node
+    is meant to have none to spare."""
     risks = []
     if count := snapshot.identity.get("reduced_topics"):
         risks.append(
@@ -145,6 +146,8 @@ def lasting_risks(
             " `aegis node add`, or accept it with `aegis topic alter NAME --replication-factor N`)"
         )
     staying = [node for node in snapshot.nodes if node.boot_id]
+    if len(snapshot.nodes) == 2 and not snapshot.unstarted:
+        risks.append("two nodes cannot survive the loss of either (`aegis node add` adds a third)")
     if len(staying) < DEFAULT_REPLICATION:
         return risks
     lacking = [

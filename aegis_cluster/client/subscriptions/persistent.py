@@ -86,6 +86,7 @@ from aegis_cluster.host import process_end, python_internals
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import GROUP_NAME_CHARS_MAX, TASK_PROGRESS_BYTES_MAX
 from aegis_cluster.security.acl.model import Operation
+from aegis_cluster.versions import RUNNING_STEPS, supports_feature
 from aegis_cluster.wire.messages.reports import ConsumerIdentity
 from aegis_cluster.wire.messages.subscription_admin import DeleteSubscription, ResetSubscription
 from aegis_cluster.wire.messages.subscriptions import POSTPONED, StartOffset
@@ -102,6 +103,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.loader import Screen
     from aegis_cluster.client.subscriptions.task_runs import TaskRun
     from aegis_cluster.wire.messages.subscriptions import OpenReply
+    from aegis_cluster.wire.messages.tasks import RunningStep
     from aegis_cluster.wire.records import Record
     from aegis_cluster.wire.task_header import TaskHeader
 
@@ -706,6 +708,13 @@ class PersistentSubscription(Generic[ModelT]):
         request = ReportProgress(*self._consumer.key[:3], *message.lock[:3])
         if not (await self._consumer.calls.ask(request, deadline, parts=parts)).is_held:
             raise LockLost(f"The task {message.task.id} is settled, or its lock has ended.")
+
+    async def note_steps(self, message: LeasedMessage, steps: tuple[RunningStep, ...]) -> None:
+        """Report the steps that a workflow is running. It is for this package."""
+        release = self._session.cluster.metadata.release
+        if self._consumer is not None and supports_feature(RUNNING_STEPS, release):
+            request = ReportProgress(*self._consumer.key[:3], *message.lock[:3], steps)
+            await self._consumer.calls.ask(request, self._session.deadline(None))
 
     def is_cancelled(self, message: LeasedMessage) -> bool:
         """See `LeasedMessage.is_cancelled`. It is for this package."""

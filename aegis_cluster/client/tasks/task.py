@@ -213,7 +213,8 @@ class Task:
                     return as_of_child(step, child, run)
             return as_of_run(step, run)
 
-        stored = await timeline(calls, lookup.workflow_key, deadline)
+        at = position_in(lookup.view.key) if run.state == "running" else None
+        stored = await timeline(calls, lookup.workflow_key, deadline, at)
         return await map_concurrently(as_it_is, stored)
 
     async def _resolve(self, timeout: Timeout, *, dismisses: bool) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal, cast
 
-from aegis_cluster.client.message import from_ms
+from aegis_cluster.client.message import from_ms, now_ms
 from aegis_cluster.client.tasks.ids import id_named
 from aegis_cluster.client.tasks.results import decode_value
 from aegis_cluster.wire.messages.tasks import State, name_in
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
     from aegis_cluster.client.tasks.calls import TaskClient
     from aegis_cluster.client.tasks.status import TaskStatus
+    from aegis_cluster.ids import LogId
+    from aegis_cluster.wire.messages.tasks import RunningStep
     from aegis_cluster.wire.messages.workflows import Entry, StoredEntry
 
 
@@ -38,7 +40,8 @@ class TaskStep:
     state: `"done"`, `"waiting"`, `"failed"`, `"cancelled"` with its workflow, or `"abandoned"` if
         the workflow has cancelled the call, or has ended in another way. A signal is `"waiting"`
         until a wait receives it, and `"unused"` if none will. A child may also be `"running"`,
-        `"retrying"` or `"expired"`. A step that will be tried again is `"waiting"`, with its error.
+        `"retrying"` or `"expired"`. A step is `"running"` after about a second, and `"waiting"`,
+        with its error, if it will be tried again. A wait that no signal has ended is `"timed out"`.
     until: when a sleep or a timeout ends, or a step is tried again.
     value: a result, or the value of a signal.
     child: the ID of a spawned task.
@@ -55,11 +58,18 @@ class TaskStep:
     child: str | None = None
 
 
-async def timeline(calls: TaskClient, key: str, deadline: float) -> list[TaskStep]:
-    return steps_in((await calls.ask(AskHistory, key, deadline=deadline)).history)
+async def timeline(
+    calls: TaskClient, key: str, deadline: float, at: tuple[LogId, int] | None = None
+) -> list[TaskStep]:
+    """Read a timeline.
+
+    at: the task's position, for the steps that it is running.
+    """
+    reply = await calls.ask(AskHistory, key, at, deadline=deadline)
+    return steps_in(reply.history, reply.running)
 
 
-def steps_in(history: Sequence[StoredEntry]) -> list[TaskStep]:
+def steps_in(history: Sequence[StoredEntry], running: Sequence[RunningStep] = ()) -> list[TaskStep]:
     """Return a line for each call and signal, in the order in which they were first stored."""
     lines: dict[object, TaskStep] = {}
     spawns: dict[object, object] = {}
@@ -89,6 +99,11 @@ def steps_in(history: Sequence[StoredEntry]) -> list[TaskStep]:
                 lines[entry.name, entry.signal] = replace(signal, state="done", ended_at=at)
                 line = replace(line, value=signal.value)
             lines[place] = line
+    for step in running:
+        place = (EntryKind.STEP, step.name, step.occurrence)
+        begun = TaskStep("step", step.name, "waiting", from_ms(now_ms() - step.for_ms))
+        if (line := lines.get(place, begun)).state == "waiting":  # or it has just ended
+            lines[place] = replace(line, state="running", until=None)
     return list(lines.values())
 
 
@@ -128,6 +143,8 @@ def _line(entry: Entry, stored: StoredEntry, earlier: TaskStep | None) -> TaskSt
     line = replace(line, state=entry.state.value, ended_at=from_ms(stored.time_ms), error=None)
     if entry.kind is EntryKind.STEP:
         line = replace(line, until=None)
+    if entry.state is EntryState.FAILED and entry.kind is EntryKind.WAIT and not entry.signal:
+        return replace(line, state="timed out")
     if entry.state is EntryState.FAILED:
         return replace(line, error=STORED_ERROR.decode(entry.value).line)
     if entry.state is EntryState.WAITING:

@@ -24,6 +24,7 @@ from aegis_cluster.client.workflows.calls import place_of
 from aegis_cluster.client.workflows.history import Event
 from aegis_cluster.client.workflows.keys import key_of
 from aegis_cluster.client.workflows.run import Run, left_ms
+from aegis_cluster.client.workflows.running_steps import report_steps
 from aegis_cluster.errors import AegisError, Misuse
 from aegis_cluster.wire.messages.tasks import State
 from aegis_cluster.wire.messages.workflows import Entry, EntryKind, Suspend
@@ -151,6 +152,7 @@ class Attempt:
 
     def _start(self) -> Try | None:
         self._journal.check_space()
+        self._tasks.once("report", partial(report_steps, self._job.message, self._running_steps))
         calls, self.run.to_start = self.run.to_start, []
         for call in calls:
             if call.work is None or call.is_over:
@@ -163,6 +165,10 @@ class Attempt:
                 return begun
             task.add_done_callback(partial(self._task_ended, begun))
         return None
+
+    def _running_steps(self) -> list[tuple[str, int, float]]:
+        steps = (it for it in self._running.values() if it.call.kind is EntryKind.STEP)
+        return [(it.call.name, it.call.occurrence, it.begun_at) for it in steps]
 
     def _task_ended(self, begun: Try, task: asyncio.Task[Outcome]) -> None:
         if task.cancelled():

@@ -129,7 +129,7 @@ async def dashboard(
     assert connect is not None
     session.request_timeout = min(session.request_timeout, CLUSTER_S)
     gate = _KeyGate(session, secret)
-    sessions = Sessions(gate.logins, secrets.token_urlsafe(), f"aegis ui {port}")
+    sessions = Sessions(gate.logins, gate.notes, f"aegis ui {port}")
     workers = Workers()
     watch = ClusterMonitor(session)
     engines = Engines(lambda _: connect())

@@ -36,7 +36,7 @@ from aegis_cluster.http.ui import (
     tasks,
     topics,
 )
-from aegis_cluster.http.ui.repeats import KEY_HEADER, Repeats
+from aegis_cluster.http.ui.repeats import KEY_HEADER, once
 from aegis_cluster.security.acl.model import Kind, Operation
 
 if TYPE_CHECKING:
@@ -103,8 +103,6 @@ _QUEUE: Final = "/queues/{topic}/{queue}"
 def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
     """The rows for `DataRoutes`."""
 
-    repeats = Repeats()
-
     def row(
         name: str, line: str, needs: RouteRequirement, handler: Handler, *more: Any, **options: Any
     ) -> RouteDescription:
@@ -119,7 +117,7 @@ def dashboard_routes(watch: ClusterMonitor) -> list[RouteDescription]:
         if line.startswith("GET") or KEY_HEADER in described.parameters:
             return described
         return described._replace(
-            handler=lambda call: repeats.once(call, partial(handle, call)),
+            handler=lambda call: once(call, partial(handle, call)),
             parameters=(*described.parameters, KEY_HEADER),
         )
 

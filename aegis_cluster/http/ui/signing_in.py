@@ -30,9 +30,9 @@ async def _sign_in(request: Request) -> Response:
         raise Refusal(400, "Give `name` and `password`, or a token as `password`.")
     login = Login(name or None, password.encode(errors="replace"))
     proved = await entrance.gate.logins.verify(login, entrance.host_of(request))
-    return json_response({"proof": entrance.sessions.begin(request, proved)})
+    return json_response({"proof": await entrance.sessions.begin(request, proved)})
 
 
 async def _sign_out(request: Request) -> Response:
-    request.app.state.entrance.sessions.end(request)
+    await request.app.state.entrance.sessions.end(request)
     return json_response({})

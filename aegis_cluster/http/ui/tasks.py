@@ -73,7 +73,13 @@ async def steps(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.TaskSteps
     task = call.engine.task(task_id)
     run = await task.status()
     rows = list(map(_step, await task.steps()))
-    if rows and run.history and run.state in ("running", "retrying", "failed"):
+    has_running_step = any(row.kind == "step" and row.state == "running" for row in rows)
+    if (
+        rows
+        and not has_running_step
+        and run.history
+        and run.state in ("running", "retrying", "failed")
+    ):
         rows.append(_last_attempt(run, rows[-1].started_at))
     return queue_shapes.TaskSteps(rows)
 

@@ -13,7 +13,7 @@ from enum import StrEnum
 from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.ids import LogId
@@ -494,16 +494,31 @@ class Noted(Message):
     is_held: bool
 
 
+RUNNING_STEPS_MAX: Final = 100
+
+
+class RunningStep(Message):
+    """A step of a workflow that has been running for so long."""
+
+    name: Name
+    occurrence: Number
+    for_ms: Number
+
+
 class ReportProgress(ConsumerRequest[Noted]):
     """Store the raw part as the progress of a running task.
 
     count: the number of the delivery.
+    steps: instead of a progress, the steps that its workflow is running.
     """
 
     api = Api.TASK_PROGRESS
     log: Log
     offset: Number
     count: Number
+    steps: Annotated[tuple[RunningStep, ...], Meta(max_length=RUNNING_STEPS_MAX)] | UnsetType = (
+        UNSET
+    )
 
 
 # ---- between brokers

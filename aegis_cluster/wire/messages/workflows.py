@@ -14,7 +14,7 @@ from msgspec import Meta
 from aegis_cluster.limits import TASKS_AT_ONCE_MAX, WORKFLOW_BYTES_MAX, WORKFLOW_ENTRIES_MAX
 from aegis_cluster.wire.messages.base import EmptyReply, Log, Message, Name, Number, TopicName
 from aegis_cluster.wire.messages.subscriptions import ConsumerRequest
-from aegis_cluster.wire.messages.tasks import KeptMs, NamedTask, TaskRequest
+from aegis_cluster.wire.messages.tasks import KeptMs, NamedTask, RunningStep, TaskRequest
 from aegis_cluster.wire.protocol import Api
 
 WorkflowKey = Annotated[
@@ -275,6 +275,7 @@ class WorkflowReply(Message):
     is_cut: bool = False
     now_ms: Number = 0
     skipped_ms: Number = 0
+    running: tuple[RunningStep, ...] = ()
 
 
 class WorkflowReplies(Message):
@@ -371,9 +372,12 @@ class SignalTask(TaskRequest[Signalled]):
 
 
 class AskHistory(TaskRequest[WorkflowReply]):
+    """Read a history, and the steps that the task at the position `at` is running."""
+
     api = Api.TASK_HISTORY
     is_read = True
     task: WorkflowKey
+    at: tuple[Log, Number] | None = None
 
 
 class RestoreWorkflow(TaskRequest[EmptyReply]):

@@ -17,10 +17,13 @@
 {{- $_ = merge $settings (dict "tls__certificate" "/etc/aegis/tls/tls.crt" "tls__key" "/etc/aegis/tls/tls.key") }}
 {{- end }}
 {{- if .Values.kafka.enabled }}
-{{- $_ = merge $settings (dict "kafka" "0.0.0.0:9092" "kafka_users" true) }}
+{{- $_ = merge $settings (dict "kafka" "0.0.0.0:9092") }}
 {{- end }}
 {{- if .Values.dashboard.enabled }}
-{{- $_ = merge $settings (dict "http" "0.0.0.0:8081" "http_users" true "http_ui" true "http_public_url" .Values.dashboard.publicUrl) }}
+{{- $_ = merge $settings (dict "http" "0.0.0.0:8081" "http_ui" true "http_public_url" .Values.dashboard.publicUrl) }}
+{{- end }}
+{{- if get (.Values.settings | default dict) "insecure" }}
+{{- $_ = merge $settings (dict "kafka_users" true "http_users" true) }}
 {{- end }}
 {{- range $key, $value := .Values.settings }}
 {{- if kindIs "map" $value }}

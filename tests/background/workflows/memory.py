@@ -98,6 +98,9 @@ class MemoryRun:
 
     # ---- the history
 
+    async def note_steps(self, message, steps):
+        pass
+
     def add(self, entry):
         self.entries.append(StoredEntry(msgspec.msgpack.encode(entry), now_ms(), 0))
         if entry.kind in NEWS:

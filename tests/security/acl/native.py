@@ -176,6 +176,7 @@ def cases(log):
         *each("BACKUP_NOTE", *AS_CLUSTER),
         *each("BACKUP_HOLD BACKUP_CUT BACKUP_STATE BACKUP_FRAMES BACKUP_PIN", *AS_CLUSTER),
         *each("USER_SET USER_REMOVE TOKEN_ADD TOKEN_REMOVE TOKEN_LIST RULES_CHANGE", *ADMIN),
+        *each("NOTE_SET NOTE_READ", *ADMIN),
         case(Api.RULES_MODE, *ADMIN, fields=["enforce"]),
         case(Api.QUOTA_CHANGE, need("alter_configs", "cluster"), fields=[[]]),
         *each("QUOTA_LIST QUOTA_USAGE", need("describe_configs", "cluster")),

@@ -395,8 +395,12 @@ class TaskRequests:
 
     def _note_progress(self, exchange: Exchange, request: messages.ReportProgress) -> None:
         live = self._subscriptions.of(request).known(key_of(request), request.token)
-        progress = bytes(buffer_at(exchange.parts, 0, "value"))
         position = (request.log, request.offset)
+        if isinstance(request.steps, tuple):
+            live.note_steps(position, request.count, request.steps)
+            live.answer(exchange, messages.Noted(is_held=True))
+            return
+        progress = bytes(buffer_at(exchange.parts, 0, "value"))
         if len(progress) > TASK_PROGRESS_BYTES_MAX:
             raise MessageTooLarge(f"A progress of {len(progress)} bytes is too large.")
         is_held = live.dispatcher.holds(*position, request.count)

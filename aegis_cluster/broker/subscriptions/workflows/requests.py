@@ -247,7 +247,9 @@ class WorkflowRequests:
 
         def describe(lookup: Lookup) -> None:
             history = self._keeper.machine(coordinator, manager, lookup).history(request.task)
-            manager.answer(exchange, WorkflowReply(history=tuple(history)))
+            live = coordinator.live.get(manager.key)
+            running = live.steps_at(request.at) if live is not None and request.at else ()
+            manager.answer(exchange, WorkflowReply(history=tuple(history), running=running))
 
         keys = [history_key(request.task)]
         self._tasks.with_rows(exchange, coordinator, manager, keys, describe, ALONE_BYTES)

@@ -6,7 +6,7 @@ import { capitalized, took } from "../lib/format.js";
 import { openable } from "../lib/messages.js";
 import { badge, button, dialog, field, labelled, link, live, muted, oneLine, to, when } from "../lib/parts.js";
 
-const TONES = { done: "good", running: "good", waiting: "warn", retrying: "warn", failed: "bad", expired: "warn" };
+const TONES = { done: "good", running: "good", waiting: "warn", retrying: "warn", failed: "bad", expired: "warn", "timed out": "warn" };
 
 /** Keeps the digits of large numbers, where the browser can. */
 function exactJson(text) {
