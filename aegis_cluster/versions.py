@@ -157,6 +157,7 @@ FINGERPRINTS: Final = FormatFeature(
 STAMPS: Final = FormatFeature(
     "histories of workflows", "stamps, timers and cancellations", 8, is_passed_over=True
 )
+ERASURES: Final = FormatFeature("frames of a log", "the seal before an erasure", 8)
 CONTINUATIONS: Final = FormatFeature("histories of workflows", "a continuation", 8)
 
 FORMAT_FEATURES: Final[tuple[FormatFeature, ...]] = tuple(

@@ -41,6 +41,7 @@ from aegis_cluster.broker.maintenance.backups import Backups
 from aegis_cluster.broker.maintenance.cache_budget import CacheBudget
 from aegis_cluster.broker.maintenance.compaction import Compaction
 from aegis_cluster.broker.maintenance.disks import Disks
+from aegis_cluster.broker.maintenance.erasure import Erasures
 from aegis_cluster.broker.maintenance.leadership import Leadership
 from aegis_cluster.broker.maintenance.liveness import Liveness
 from aegis_cluster.broker.maintenance.producer_expiry import ProducerExpiry
@@ -304,14 +305,16 @@ class Shard:
         Takeovers(env, metadata, copies)  # recoveries from a lost majority
         HangingTransactions(env)  # ends the transactions that such recoveries leave open
         self.retention = Retention(env, remote_reads)
+        remote_writers = None
         if remote is not None:
-            RemoteWriters(env, remote_store, rng)
+            remote_writers = RemoteWriters(env, remote_store, rng)
             DeletedLogs(env, remote_store)
         CacheBudget(env, self.producer_memory, self.event_tables.budget)
         IdleEviction(env, (clients, self.peer_api))
         self.scrub = Scrub(env)
         self.compaction = Compaction(env, self.events.removed)
         self.settling = CompactionAgreement(env, self.compaction)
+        Erasures(env, self.compaction, remote_writers)
         ProducerExpiry(env)
         self.disks = Disks(env)  # the last to report, so that a full disk is the first problem
         self.liveness = Liveness(env, self.raft, self.disks)

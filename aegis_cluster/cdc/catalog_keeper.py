@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from aegis_cluster.cdc.control_topic import newest, store
 from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.cdc.names import normalize_case
+from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.verify.checkpoints import feed_ends
 from aegis_cluster.errors import Forbidden, MessageTooLarge
 from aegis_cluster.schemas.catalog import Column
@@ -98,9 +99,11 @@ def as_in_feed(catalog: Catalog, settings: TableSettings) -> Catalog:
 def _as_in_feed(table: CatalogTable, source: ChangeSource, settings: TableSettings) -> CatalogTable:
     if settings.is_copy(source):
         return replace(table, columns=(), obstacle="looks like the copy of a masked table")
-    if (config := settings.of(source)) is None:
+    if (config := settings.of(source)) is None and settings.columns.of(source) is None:
         return table
-    columns = {normalize_case(source, column.name): column for column in table.columns}
+    config = config or CDCConfig()
+    kept_out = settings.kept_out(source, (column.name for column in table.columns))
+    columns = {normalize_case(source, c.name): c for c in table.columns if c.name not in kept_out}
     masked = {normalize_case(source, name) for name in config.masks}
     names = [normalize_case(source, name) for name in config.columns or columns]
     kept = (
@@ -108,4 +111,4 @@ def _as_in_feed(table: CatalogTable, source: ChangeSource, settings: TableSettin
         for name in dict.fromkeys(names)
         if name in columns
     )
-    return replace(table, columns=tuple(kept))
+    return replace(table, columns=tuple(kept), hides=settings.columns.of(source) is not None)

@@ -42,12 +42,11 @@ class ColumnFilter:
         self.emptied: Sequence[str] = ()
         """The tables whose truncates pass whatever their edited settings say."""
         self._feed = feed
-        self._is_idle = not tables
 
     def apply(self, batch: SourceBatch) -> SourceBatch:
         """Return the batch with its changes filtered and masked. Its position and resume state stay
         the same."""
-        if self._is_idle or not batch.changes:
+        if self.settings.is_idle or not batch.changes:
             return batch
         tracked: list[Change] = []
         for change in batch.changes:
@@ -79,6 +78,13 @@ class ColumnFilter:
         outdated = self.settings.outdated(change.source, names, key or ())
         if outdated & (key or {}).keys() or (outdated and outdated == names):
             return None  # a table whose key was renamed is emptied and read again
+        kept_out = self.settings.kept_out(change.source, names)
+        if not settings.columns and (in_key := [name for name in kept_out if name in (key or ())]):
+            raise SourceError(
+                f"{in_key[0]!r} is part of the key of {change.source.full_name}, but the feed keeps"
+                " it out. Give it a function as its mask, or name it in `reveal`."
+            )
+        outdated.update(kept_out)
         before, after = (_without(row, outdated) for row in before_and_after(seen))
         # `types` tags the values that JSON cannot hold; `declared` has the SQL types.
         tags = (half.values() for half in (envelope.get("types") or {}).values())

@@ -44,7 +44,7 @@ from aegis_cluster.errors import AegisError, Forbidden, SourceError
 from aegis_cluster.host import system
 from aegis_cluster.ids import CDC_TOPIC
 from aegis_cluster.limits import CONNECTOR_SILENT_S
-from aegis_cluster.security.acl.feed_topics import control_topic_of
+from aegis_cluster.security.acl.feed_topics import control_topic_of, how_to_allow
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.connector import Connector
@@ -117,6 +117,34 @@ async def request_snapshots(
         for wish in wishes
     ]
     await engine.publish_many(await make_topic(engine, feed), messages)
+
+
+def running_connector(engine: StreamingEngine, feed: str) -> Connector | None:
+    """Return the connector of a feed, if it runs on this engine."""
+    here = (getattr(work, "_connector", None) for work in engine.session.work)
+    running = (connector for connector in here if connector and connector.state.role == "running")
+    return next((connector for connector in running if connector.subject.topic == feed), None)
+
+
+async def request_rows(engine: StreamingEngine, feed: str, wishes: Sequence[RowsRequest]) -> bool:
+    """Ask a feed's connector for rows, wherever it runs. Returns False if none can hear of that
+    yet. Raises `Forbidden`."""
+    if (connector := running_connector(engine, feed)) is not None:
+        for wish in wishes:
+            connector.snapshots.wish(wish)
+    elif engine.is_exclusive:  # no other process can open its embedded node
+        return False
+    else:
+        try:
+            await request_snapshots(engine, feed, wishes)
+        except Forbidden as error:
+            advice = how_to_allow(str(error.details.get("user", "")), feed, "read,write")
+            raise Forbidden(
+                f"A reader of the feed {feed} needs a snapshot, and lacks the permission to ask its"
+                f" connector. {advice}",
+                **error.details,
+            ) from None
+    return True
 
 
 @dataclass
@@ -255,6 +283,7 @@ class ConnectorControl:
             "warning": state.warning,
             "warnings": len(self._connector.warnings),
             "verified": state.verified,
+            "erasing": state.erasing,
             "snapshot": None if progress is None else progress._asdict(),
             "commands": dict(self._done),
             **await self._lag(),

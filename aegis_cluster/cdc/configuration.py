@@ -14,8 +14,9 @@
     [cdc.table.users]               # the table's settings; see `CDCEngine(tables=…)`
     columns = ["id", "name"]
     masks = { name = "***" }
+    reveal = ["city"]               # columns that were hidden, or are new beside masked ones
     operations = ["insert", "update", "delete", "truncate"]
-    include_old_values = true       # or `old_values`
+    include_old_values = true
     [cdc.debezium]                  # also publish Debezium's form; see `DebeziumConfig`
     prefix = "shop"                 # the start of the topics' names; default: the feed's name
     schemas = false
@@ -130,6 +131,7 @@ _MIRROR_KEYS: Final[_Keys] = {
     "schema": (_is(str), "a schema of PostgreSQL, in quotes"),
     "triggers": _SWITCH,
     "accept_loss": _SWITCH,
+    "keep_columns": _SWITCH,
     "on_error": (_one_of("stop", "skip", "dead_letter"), '"stop", "skip" or "dead_letter"'),
     "dead_letter": (_is(str), "a topic's name, in quotes"),
     "skip": _SKIP,
@@ -157,12 +159,12 @@ _TABLE_KEYS: Final[_Keys] = {
         lambda value: isinstance(value, dict) and all(type(item) is str for item in value.values()),
         'a text for each column: { mail = "***" }',
     ),
+    "reveal": (_are_texts_or_none, 'a list of columns: ["mail"]'),
     "operations": (
         lambda value: _are_texts(value) and {*value} <= _OPERATIONS,
         "some of: insert, update, delete, truncate",
     ),
     "include_old_values": _SWITCH,
-    "old_values": _SWITCH,
     "on_edit": (_one_of("rebuild", "refuse"), '"rebuild" or "refuse", or leave it out'),
     "accept_loss": (lambda value: type(value) in (bool, str), "true, or what a refusal has named"),
     "keep": (_is(str), "the edit that a refusal has named, in quotes"),
@@ -194,6 +196,7 @@ class MirrorConfig(NamedTuple):
     on_error: Literal["stop", "skip", "dead_letter"] = "stop"
     dead_letter: str | None = None
     accept_loss: bool = False
+    keep_columns: bool = False
 
 
 class ConnectorConfig(NamedTuple):
@@ -309,8 +312,9 @@ def _mirror(directory: Path, settings: dict[str, Any], source: str) -> MirrorCon
         raise ConfigError('`cdc.mirror.dead_letter` needs on_error = "dead_letter".')
     tables = settings.get("tables", ["*"])
     skip = settings.get("skip", ())
-    more = settings.get("dead_letter"), settings.get("accept_loss", False)
-    return MirrorConfig(name, target, tables, skip, on_error, *more)
+    switches = {key: settings.get(key, False) for key in ("accept_loss", "keep_columns")}
+    dead_letter = settings.get("dead_letter")
+    return MirrorConfig(name, target, tables, skip, on_error, dead_letter, **switches)
 
 
 def _database(directory: Path, address: str) -> object:
@@ -353,10 +357,7 @@ def _table(name: str, settings: Any) -> CDCConfig:
     """Return the filter for one database table."""
     if not isinstance(settings, dict):
         raise ConfigError(f"`cdc.table.{name}` is {settings!r}; allowed: {_KEYS['table'][1]}.")
-    checked = _checked(f"cdc.table.{name}", settings, _TABLE_KEYS)
-    if "old_values" in checked:
-        checked["include_old_values"] = checked.pop("old_values")
-    return CDCConfig(**checked)
+    return CDCConfig(**_checked(f"cdc.table.{name}", settings, _TABLE_KEYS))
 
 
 def _values(file: Path) -> dict[str, Any]:

@@ -29,12 +29,14 @@ from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
 from aegis_cluster.cdc.bad_changes import SkipPolicy
 from aegis_cluster.cdc.catalog_keeper import CatalogKeeper, as_in_feed
+from aegis_cluster.cdc.checks import require_captured
 from aegis_cluster.cdc.column_filter import ColumnFilter
 from aegis_cluster.cdc.control_topic import identity_of as identity_of
 from aegis_cluster.cdc.control_topic import newest, store
 from aegis_cluster.cdc.edits.connector import ConnectorEdits, ConnectorPlanner
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.cdc.feed_sender import FeedSender
+from aegis_cluster.cdc.hidden_columns import COLUMNS, StoredColumns, load_columns, store_columns
 from aegis_cluster.cdc.signals import SignalChoice, SignalTables
 from aegis_cluster.cdc.snapshot_notes import NotedSnapshots
 from aegis_cluster.cdc.source import PartitionResumeState, SourceBatch
@@ -91,6 +93,8 @@ class ConnectorState:
         database keeps for it.
     verified: the result of the last regular verification, with `verdict`, `wrong` (a number of
         rows), `tables`, `reason` and `time_ms`.
+    erasing: which newly hidden values are still in the history of the feed, and what their erasure
+        waits for; None once no such value is left.
     """
 
     role: str = "starting"
@@ -100,6 +104,7 @@ class ConnectorState:
     error: str | None = None
     warning: str | None = None
     verified: dict[str, Any] | None = None
+    erasing: str | None = None
 
 
 def lease_name(feed: str) -> str:
@@ -110,6 +115,7 @@ class Connector:
     """Runs until it is cancelled, or fails with an error that a retry would not solve.
 
     skip: ids and patterns of bad changes to skip.
+    required: the names of tables without which it stops.
     """
 
     def __init__(
@@ -123,7 +129,9 @@ class Connector:
         skip: Sequence[str] = (),
         edits: ConnectorEdits | None = None,
         signals: SignalChoice | None = None,
+        required: Sequence[str] = (),
     ) -> None:
+        self._required = required
         self.state = ConnectorState()
         self.subject = ConsumerIdentity("connector", info.name, "")
         self.last_error: AegisError | None = None
@@ -135,6 +143,7 @@ class Connector:
         """Differs for a feed that was deleted and created again."""
         self._originals: Mapping[ChangeSource, ChangeSource] = {}
         self._stored_copies: object = None
+        self._stored_columns = StoredColumns()
         self.on_change: Callable[[], None] = lambda: None
         """Called when `state.role` or `state.error` has changed."""
         self.helpers = FirstError(f"A helper of feed {info.name}", log, engine.session.failures)
@@ -165,6 +174,7 @@ class Connector:
         """Note what the source reports, in its thread."""
         self._tracker.settings.update_tables(tables)
         if tables.catalog is not None:
+            require_captured(tables.catalog, self._required)
             self.signals.choose_tables(as_in_feed(tables.catalog, self._tracker.settings))
 
     def _take_catalog(self, catalog: Catalog) -> None:
@@ -265,6 +275,9 @@ class Connector:
             self.on_change()
 
     async def _run_once(self) -> None:
+        if self.state.role == "waiting" and self.state.erasing:  # the holder may have ended it
+            await self.edits.decide()
+            self._show_erasure(self.edits.erasing)
         if self._engine.is_exclusive:
             await self._hold(None)
             return
@@ -292,21 +305,28 @@ class Connector:
         points = list(map(_point_of, fenced))
         identity = identity_of(self._engine, self._info.name)
         await self._load_copies()
+        self._tracker.settings.columns = self.edits.columns
+        self._stored_columns = await load_columns(self._engine, self._info)
         await self.signals.load()
         try:
             await self.source.open(identity, points, self._rows_max)
+            await self._save_columns()
             await self.edits.begin(decision, self._tracker)
             self.warn("edits", " ".join(decision.warnings) or None)
             keeper = CatalogKeeper(self._engine, feed, self.warn)
             await keeper.note(self.checkpoints.catalog)
+            self._show_erasure(self.edits.erasing)
             self._set_role("running")
-            snapshots = self.edits.take_snapshots(self.snapshots, self.checkpoints)
+            snapshots = self.edits.carry_out(self.snapshots, self.checkpoints, self._show_erasure)
             signals = self.signals.follow(self.snapshots, is_new=not any(points[0].position))
             async with background_tasks(snapshots, signals, on_failure=self.helpers.report):
                 await self._copy(FeedSender(self._engine, feed, points, self._skips), keeper, lease)
         finally:
             with contextlib.suppress(AegisError):
                 await self.source.close()
+
+    def _show_erasure(self, text: str | None) -> None:
+        self.state.erasing = text
 
     async def _copy(self, sender: FeedSender, keeper: CatalogKeeper, lease: Lease | None) -> None:
         """Send each batch while the next ones are read."""
@@ -321,6 +341,7 @@ class Connector:
                 batch = self.signals.reduced(batch)
                 await self.signals.save()
                 await self._save_copies()
+                await self._save_columns()
                 if lease is not None:
                     lease.check()
                 await keeper.note(self.checkpoints.catalog)
@@ -362,6 +383,19 @@ class Connector:
             )
         self._originals = originals
         self._stored_copies = stored
+
+    async def _save_columns(self) -> None:
+        """Store which columns stay out of the feed, and name those that no setting does."""
+        settings = self._tracker.settings
+        if (columns := settings.columns) is self._stored_columns:
+            return
+        if columns != self._stored_columns:
+            await store_columns(self._engine, self._info, columns)
+        self._stored_columns = columns
+        unlisted = {source.full_name: settings.unlisted(source) for source in settings.tables}
+        shown = "; ".join(f"{', '.join(names)} of {t}" for t, names in unlisted.items() if names)
+        text = f"New columns of masked tables stay out until `reveal` names them: {shown}."
+        self.warn(COLUMNS, text if shown else None)
 
     def _note(self, batch: SourceBatch, *, is_settled: bool) -> None:
         if count := self._skips.count:

@@ -35,6 +35,7 @@ T = TypeVar("T")
 POLL_S: Final = 0.5
 STATUS: Final = "status"
 COMMAND: Final = "command"
+OUTBOX_STARTS: Final = "outbox"
 _CONFIG: Final = TopicConfig(partitions=1, retention=UNLIMITED, cleanup="compact")
 
 

@@ -17,8 +17,10 @@ from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.basics.concurrency.tasks import background_tasks, report_failure_of
 from aegis_cluster.basics.options import invalid_option, parse_options
 from aegis_cluster.cdc.bad_changes import skip_ids, skipped_changes
+from aegis_cluster.cdc.checks import named_tables, require_captured
 from aegis_cluster.cdc.column_filter import ColumnFilter
 from aegis_cluster.cdc.commands import SNAPSHOT, ConnectorControl, command, tables_of
+from aegis_cluster.cdc.commands import running_connector as running_connector
 from aegis_cluster.cdc.connector import Connector
 from aegis_cluster.cdc.debezium.publisher import DebeziumConfig, DebeziumPublisher
 from aegis_cluster.cdc.edits.connector import ConnectorEdits, ConnectorPlanner
@@ -210,7 +212,10 @@ class CDCEngine(ScopedTask):
             skip=self._skip,
             edits=edits,
             signals=self.tuning.signals,
+            # Views name tables that only their database can read, and refuse the others themselves.
+            required=named_tables(self._source) if self.tuning == Tuning() else (),
         )
+        self._connector.state.erasing = edits.erasing
         self._connector.on_change = self._news.set
         self._connector.checkpoints.pause_s = self.tuning.pause_s
         self._running = self._tasks.start(self._run(self._connector), name=f"cdc {self.feed}")
@@ -359,7 +364,8 @@ class CDCEngine(ScopedTask):
         return await tables_of(self._engine, self.feed)
 
     async def _check_tables(self, names: Sequence[str]) -> bool:
-        """Warn of names that fit no captured table. Returns False if no connector has reported."""
+        """Warn of names that fit no captured table. Returns False if no connector has reported.
+        Raises `SourceError` for a table that cannot be captured."""
         if [*names] == ["*"]:
             return True
         tables: Mapping[ChangeSource, Sequence[str]] = {}
@@ -370,6 +376,8 @@ class CDCEngine(ScopedTask):
                 reader = CatalogReader(self._engine.cluster, self.feed)
                 found = await reader.read(self._engine.deadline(None), 0)
                 catalog = None if found is None else found.catalog
+        if catalog is not None:
+            require_captured(catalog, names)
         for warning in name_warnings(names, tables, catalog) if tables else ():
             log.warning("%s", warning)
         return bool(tables)
@@ -383,6 +391,7 @@ class CDCEngine(ScopedTask):
         on_error: Literal["stop", "skip", "dead_letter"] = "stop",
         dead_letter: str | None = None,
         accept_loss: bool = False,
+        keep_columns: bool = False,
     ) -> Mirror:
         """Apply the feed's changes of some tables to another database, exactly once: the target
         stores the progress in the same transaction as the rows.
@@ -398,6 +407,7 @@ class CDCEngine(ScopedTask):
             `<feed>.dead`.
         accept_loss: a truncate may also delete the rows that a table had before the mirror first
             wrote to it. Otherwise the mirror stops there.
+        keep_columns: a column that the source drops keeps its last values, as an archive needs.
         """
         if on_error not in ("stop", "skip", "dead_letter"):
             raise invalid_option("on_error", on_error, "'stop', 'skip' or 'dead_letter'")
@@ -418,6 +428,7 @@ class CDCEngine(ScopedTask):
             on_error=on_error,
             dead_letter=dead_letter,
             accept_loss=accept_loss,
+            keep_columns=keep_columns,
             siblings=self._mirrors,
         )
         self._mirrors.add(mirror)
@@ -548,10 +559,3 @@ def _is_rejection(error: BaseException, connector: Connector) -> bool:
     if isinstance(error, SourceUnavailable):
         return isinstance(connector.last_error, SourceUnavailable)
     return isinstance(error, SourceError | ConfigError | Misuse)
-
-
-def running_connector(engine: StreamingEngine, feed: str) -> Connector | None:
-    """Return the connector of a feed, if it runs on this engine."""
-    here = (work for work in engine.session.work if isinstance(work, CDCEngine))
-    running = (cdc for cdc in here if cdc.state and cdc.state.role == "running")
-    return next((cdc._connector for cdc in running if cdc.feed == feed), None)  # noqa: SLF001

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from aegis_cluster.client.connection.leaders import ask_partition
-from aegis_cluster.errors import StalePosition
+from aegis_cluster.errors import StalePosition, TopicNotFound
 from aegis_cluster.wire.feed_writers import CatalogNote, catalog_note, consistent_at, notes_after
 from aegis_cluster.wire.messages.base import Message, Request
 from aegis_cluster.wire.messages.feeds import AppendToFeed, FeedPosition, FenceFeed, ReadFeed
@@ -24,6 +24,7 @@ from aegis_cluster.wire.protocol import IDENTITY_CHARS_MAX
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
+    from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
 
@@ -31,6 +32,15 @@ R = TypeVar("R", bound=Message)
 
 TRY_S: Final = 5.0
 """The timeout of one attempt, in seconds."""
+
+
+async def feed_if_any(engine: StreamingEngine, feed: str) -> TopicInfo | None:
+    """Return a topic's description, without creating it."""
+    try:
+        await engine.describe_topic(feed)
+    except TopicNotFound:
+        return None
+    return await engine.cluster.topic(feed, engine.deadline(None))
 
 
 class FeedLog:

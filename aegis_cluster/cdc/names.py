@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.text.hints import hint as hint
 from aegis_cluster.basics.text.hints import similar_names as similar_names
+from aegis_cluster.cdc.events import ChangeSource
 from aegis_cluster.databases.address import quoted as quoted
 
 if TYPE_CHECKING:
-    from aegis_cluster.cdc.events import ChangeSource
-    from aegis_cluster.schemas.catalog import Catalog
+    from aegis_cluster.schemas.catalog import Catalog, CatalogTable
 
 _SMALL: Final = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 
@@ -57,6 +57,21 @@ def is_table(source: ChangeSource, names: Iterable[str]) -> bool:
         name in (table, full_name) or fnmatchcase(table, name) or fnmatchcase(full_name, name)
         for name in (normalize_case(source, given) for given in names)
     )
+
+
+def is_pattern(name: str) -> bool:
+    return "*" in name or "?" in name
+
+
+def source_of(catalog: Catalog, table: CatalogTable) -> ChangeSource:
+    """Return a table of a catalog in the form that `is_table` takes."""
+    return ChangeSource("", table.schema, table.name, catalog.connector)
+
+
+def captured_in(catalog: Catalog) -> dict[ChangeSource, CatalogTable]:
+    """Return the tables whose rows the feed gets under their own names."""
+    tables = (table for table in catalog.tables if not table.obstacle and not table.is_partitioned)
+    return {source_of(catalog, table): table for table in tables}
 
 
 def covers(patterns: Iterable[str], name: str) -> bool:

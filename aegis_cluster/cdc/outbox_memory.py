@@ -11,9 +11,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.cdc.control_topic import newest, store
+from aegis_cluster.cdc.control_topic import OUTBOX_STARTS, newest, store
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert
 from aegis_cluster.cdc.feed_follower import POLL_TIMEOUT_S
@@ -29,15 +29,13 @@ if TYPE_CHECKING:
     from aegis_cluster.client.message import ReceivedMessage
     from aegis_cluster.engine import StreamingEngine
 
-KIND: Final = "outbox"
-
 
 async def first_start(engine: StreamingEngine, feed: str, table: str, group: str) -> dict[str, Any]:
     """Return the feed's id, start and end as the first router saw them; store them if it is this
     one. A group with positions and without such a note has read the feed from its beginning."""
     name = f"{feed}/{table}"
     with suppress(Forbidden):
-        if stored := (await newest(engine, KIND, feed)).get(name):
+        if stored := (await newest(engine, OUTBOX_STARTS, feed)).get(name):
             return dict(stored.payload)
     is_first = True
     offsets = await engine.offsets(feed)
@@ -49,7 +47,7 @@ async def first_start(engine: StreamingEngine, feed: str, table: str, group: str
         "end": str(Checkpoint.of({n: at.high_watermark * is_first for n, at in offsets.items()})),
     }
     with suppress(Forbidden):  # a router needs no ACL for the control topic
-        await store(engine, KIND, name, note)
+        await store(engine, OUTBOX_STARTS, name, note)
     return note
 
 

@@ -8,8 +8,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 from aegis_cluster.cdc.checks import CaptureCheck, check_source, precondition
-from aegis_cluster.cdc.events import ChangeSource
-from aegis_cluster.cdc.names import is_table
+from aegis_cluster.cdc.names import captured_in, is_table
 from aegis_cluster.cdc.table_settings import TableSettings
 from aegis_cluster.cdc.targets.postgres import PostgresTarget
 from aegis_cluster.databases.names import name_of
@@ -65,9 +64,8 @@ def _copied(
     """Yield the name, the columns and the key of each table that a mirror gets."""
     if catalog is None:
         return
-    for table in catalog.tables:
-        source = ChangeSource("", table.schema, table.name, catalog.connector)
-        if not table.obstacle and not table.is_partitioned and is_table(source, names):
+    for source, table in captured_in(catalog).items():
+        if is_table(source, names):
             config = settings.of(source)
             listed = config and config.columns
             columns = [c.name for c in table.columns if not listed or c.name in listed]

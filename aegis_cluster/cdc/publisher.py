@@ -104,12 +104,15 @@ class FeedPublisher(FeedFollower):
 
     async def _open(self) -> None:
         try:
-            await self._planner.begin(self._engine)
+            await self._planner.begin(self._engine, self._on_first_start)
         except AegisError as error:
             if not is_transient(error):  # otherwise it waits for the cluster, as during its work
                 raise
         else:
             self._has_begun = True
+
+    async def _on_first_start(self) -> None:
+        """Prepare to read the feed from its start."""
 
     def _as_report(self) -> Report:
         return Report("standby") if self._stands_by else super()._as_report()
@@ -150,7 +153,7 @@ class FeedPublisher(FeedFollower):
         writing = ProducerConfig(transactional_id=name, transaction_timeout=timeout)
         try:
             if not self._has_begun:
-                await self._planner.begin(self._engine)
+                await self._planner.begin(self._engine, self._on_first_start)
                 self._has_begun = True
             merged = len(await self._engine.offsets(self._feed)) if self._changes_keys else 0
             while merged > 1 and await self._has_members():

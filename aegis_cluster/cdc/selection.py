@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import InitVar, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.cdc.events import Delete, Insert, Operation, Update, before_and_after
@@ -32,12 +32,13 @@ class CDCConfig:
     include_old_values: False: old rows are None, except that a delete has its key.
     columns: the columns to return; None: all.
     masks: for each masked column, a text or a function that replaces its values.
+    reveal: for a connector, the columns to publish although it has hidden them, or although they
+        are new in a table with masks. `"*"` stands for all new ones.
     where: a function that returns whether to return a change. It sees rows before `columns` and
         `masks` apply.
     snapshot: whether to return the rows of snapshots, which are `Insert`s with `is_snapshot`.
     name: the subscription's name. A named subscription continues where it stopped, and shares the
         feed's partitions with others of the same name. None: it begins at `start` each time.
-    group_id: another name for `name`.
     ack_mode: with AUTO a change is acknowledged when the next one is requested, with MANUAL when
         `ack()` is called; None: AUTO.
     on_edit: after an edit, a connector reads its table again, and a named subscription is refused,
@@ -60,20 +61,13 @@ class CDCConfig:
     name: str | None = None
     start: Offset = Offset.EARLIEST
     ack_mode: AckMode | AckWord | None = None
-    group_id: InitVar[str | None] = None
     on_edit: OnEdit = None
     accept_loss: bool | str = False
     revision: int = 0
     keep: str | None = None
+    reveal: Sequence[str] = ()
 
-    def __post_init__(self, group_id: str | None) -> None:
-        if group_id is not None:
-            if self.name not in (None, group_id):
-                raise ConfigError(
-                    f"name = {self.name!r} and group_id = {group_id!r}; give only one of them.",
-                    key="group_id",
-                )
-            object.__setattr__(self, "name", group_id)
+    def __post_init__(self) -> None:
         reading = SubscribeConfig(
             group_id=self.name or "any", start=self.start, ack_mode=self.ack_mode
         )
@@ -99,6 +93,10 @@ class CDCConfig:
                 )
         if self.columns is not None and not _are_names(self.columns):
             raise self._refused("columns", "a list of names, one at least")
+        if self.reveal not in ((), []) and not _are_names(self.reveal):
+            raise self._refused("reveal", "a list of names")
+        if not self.masks.keys().isdisjoint(self.reveal):
+            raise self._refused("reveal", "columns without a mask")
         if self.where is not None and not _is_plain(self.where):
             raise self._refused("where", "a function, not an async one")
         object.__setattr__(self, "on_edit", checked_on_edit(self.on_edit))
@@ -110,6 +108,7 @@ class CDCConfig:
             raise self._refused("revision", "a whole number, 0 or more")
         object.__setattr__(self, "masks", dict(self.masks))
         object.__setattr__(self, "columns", copy_value(self.columns))
+        object.__setattr__(self, "reveal", tuple(self.reveal))
 
     def _refused(self, key: str, allowed: str) -> ConfigError:
         return ConfigError(f"{key} = {getattr(self, key)!r}; allowed: {allowed}.", key=key)
@@ -170,6 +169,14 @@ class CDCConfig:
             else:
                 changed[name] = mask if isinstance(mask, str) else _masked(mask, value)
         return changed
+
+
+def text_on_key(column: str, table: str) -> str:
+    """Return the refusal of a mask that would give all rows one key."""
+    return (
+        f"{column!r} is part of the key of {table}, so its mask has to be a function that returns"
+        " different texts for different values."
+    )
 
 
 def _masked(mask: Callable[[Any], Any], value: Any) -> Any:

@@ -149,9 +149,9 @@ class SourceThread(Generic[D]):
             with contextlib.suppress(Exception):  # the server may be gone
                 await self._interrupt()
         finally:  # the database is closed even if this call is cancelled
-            ending = thread.submit(end)
+            ending = asyncio.get_running_loop().run_in_executor(thread, end)
             thread.shutdown(wait=False)
-        await asyncio.shield(asyncio.wrap_future(ending))
+        await asyncio.shield(ending)
 
     async def _interrupt(self) -> None:
         """Interrupt the thread's current call, if it may take long."""

@@ -16,15 +16,17 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from aegis_cluster.basics.concurrency.failure import raise_unreported
 from aegis_cluster.cdc.edits.subscriptions import SubscriptionPlanner
 from aegis_cluster.cdc.envelope import change_from
-from aegis_cluster.cdc.events import before_and_after
+from aegis_cluster.cdc.events import Operation, before_and_after
 from aegis_cluster.cdc.names import is_table
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.table_settings import check_reader
+from aegis_cluster.cdc.whole_tables import WholeTables
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.delivery import AsyncItemIterator, DeliveryTracker
+from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
-from aegis_cluster.errors import AegisError, ConfigError, Misuse
+from aegis_cluster.errors import AegisError, ConfigError, Misuse, TopicNotFound
 from aegis_cluster.host import python_internals
 from aegis_cluster.wire.copies import copy_value
 
@@ -139,13 +141,17 @@ class ChangeSubscription:
     async def _join(self) -> None:
         """Join the group of a named subscription. Raises `ConfigError` if it has another
         selection."""
-        if self._planner is None or self._has_joined or self._subscriber.is_closed:
+        if self._has_joined or self._subscriber.is_closed:
+            return
+        if self._planner is None:
+            await self._begin_anew()
+            self._has_joined = True
             return
         end_dry_run_at(self)
         engine = self._engine
         group = [self._config.name]
         async with with_acl_hint(engine.cluster, "consumer", topic=[self._feed], group=group):
-            await self._planner.before_joining(engine)
+            await self._planner.before_joining(engine, self._begin_anew)
         self._subscriber.consumer.member_prefix = self._planner.label.prefix
         self._subscriber.consumer.commit_note = self._planner.note
         try:
@@ -155,6 +161,14 @@ class ChangeSubscription:
             await self.close()
             raise
         self._has_joined = True
+
+    async def _begin_anew(self) -> None:
+        """Ask for the rows that have expired, if it is to get all."""
+        config = self._config
+        has_snapshots = config.snapshot and Operation.INSERT in (config.operations or Operation)
+        if has_snapshots and config.start == Offset.EARLIEST:
+            with contextlib.suppress(TopicNotFound):  # the subscriber waits for it, or says so
+                await WholeTables(self._engine, self._feed, self._tables).request()
 
     def _seen(self, change: ChangeEvent) -> ChangeEvent | None:
         """Return a change with the filters and masks applied, or None if it is left out."""

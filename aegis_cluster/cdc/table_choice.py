@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.cdc.names import is_table, normalize_case
+from aegis_cluster.cdc.names import is_pattern, is_table, normalize_case
 from aegis_cluster.cdc.source import table_names
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ class TableChoice(NamedTuple):
     @property
     def named(self) -> list[str]:
         """The tables that are wanted by name, and so have to exist."""
-        return [name for name in self.tables or () if not _is_pattern(name)]
+        return [name for name in self.tables or () if not is_pattern(name)]
 
     def has(self, source: ChangeSource, usual_schema: str = "") -> bool:
         """Whether a table is to be captured.
@@ -57,7 +57,7 @@ class TableChoice(NamedTuple):
         spellings = {normalize_case(source, name) for name in spellings}
         return any(
             is_table(source, [name])
-            if _is_pattern(name)
+            if is_pattern(name)
             else normalize_case(source, name) in spellings
             for name in self.tables
         )
@@ -83,7 +83,3 @@ class TableChoice(NamedTuple):
             [name for name in names if not name.startswith(_EXCLUDED)],
             [name[1:] for name in names if name.startswith(_EXCLUDED)],
         )
-
-
-def _is_pattern(name: str) -> bool:
-    return "*" in name or "?" in name

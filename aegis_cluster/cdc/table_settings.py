@@ -13,20 +13,18 @@ A copy is a shadow table that an online migration tool fills, and then swaps wit
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from aegis_cluster.cdc.copies import ShadowTables, is_named_as_copy
+from aegis_cluster.cdc.hidden_columns import StoredColumns, how_to_reveal
 from aegis_cluster.cdc.names import hint, is_table, normalize_case, similar_names, table_hint
+from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.errors import ConfigError
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
     from aegis_cluster.cdc.names import Tables
-    from aegis_cluster.cdc.selection import CDCConfig
-
-log = logging.getLogger(__name__)
 
 
 class TableSettings:
@@ -40,9 +38,9 @@ class TableSettings:
         self.tables: Mapping[ChangeSource, Sequence[str]] = {}
         """The database's tables with their columns, as the source last reported them."""
         self.copies = ShadowTables()
+        self.columns = StoredColumns()
+        """What earlier settings and earlier columns keep out of the feed."""
         self._tables = tables
-        self._announced: set[tuple[ChangeSource, str]] = set()
-        """The new columns of which it has warned."""
         self._names: dict[ChangeSource, str | None] = {}
         self._there: dict[ChangeSource, frozenset[str]] | None = None
         """The columns of each table, in the form of `normalize_case`; None until the source has
@@ -64,6 +62,30 @@ class TableSettings:
         """Whether any settings mask columns or leave them out."""
         return any(settings.masks or settings.columns for settings in self._tables.values())
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether all changes pass as they are."""
+        return not (self._tables or self.columns.tables)
+
+    def kept_out(self, source: ChangeSource, columns: Iterable[str]) -> list[str]:
+        """Return those of some columns that the feed must not get."""
+        if (state := self.columns.of(source)) is None:
+            return []
+        return [column for column in columns if state.keeps_out(normalize_case(source, column))]
+
+    def unlisted(self, source: ChangeSource) -> list[str]:
+        """Return the columns of a table that are kept out, although no setting says so."""
+        settings = self.of(source)
+        is_listed = settings is not None and settings.columns
+        return [] if is_listed else self.kept_out(source, self.tables.get(source, ()))
+
+    def refusals(self, is_chosen: Callable[[ChangeSource], bool]) -> Iterator[str]:
+        """Yield a sentence for each table whose settings would publish hidden columns."""
+        for source, columns in self.tables.items():
+            unnamed = self.columns.unnamed(source, self.of(source) or CDCConfig(), columns)
+            if unnamed and is_chosen(source):
+                yield how_to_reveal(source.full_name, unnamed)
+
     def is_copy(self, source: ChangeSource) -> bool:
         """Whether a table is left out as a copy of one that hides columns (`copies`)."""
         return self.of(source) is None and source in self.copies
@@ -80,7 +102,7 @@ class TableSettings:
         """Store the tables that the source reports. Raises `ConfigError` if settings name an
         unknown table or column, or do not follow a renamed one."""
         self.tables = tables.now
-        if not self._tables:
+        if self.is_idle:
             return
         if self._there is None:
             self._check_names(tables)
@@ -90,6 +112,9 @@ class TableSettings:
                 self._check_table(source, former)
             for before in tables.before.get(former, ()):
                 self._check_columns(source, columns, before)
+        plain = CDCConfig()
+        configs = {source: self.of(source) or plain for source in tables.now}
+        self.columns = self.columns.under(tables.now, configs)
         now = {source: frozenset(_all(source, columns)) for source, columns in tables.now.items()}
         masked = set[str]()
         left_out = set[str]()
@@ -160,8 +185,6 @@ class TableSettings:
         named = self._named(source)
         gone = named & _all(source, before).keys() - _all(source, columns).keys()
         new = _all(source, columns).keys() - _all(source, before).keys() - named
-        if not gone:
-            self._warn_of_unmasked(source, [_all(source, columns)[name] for name in sorted(new)])
         if gone and new:
             old = ", ".join(sorted(_all(source, before)[name] for name in gone))
             others = ", ".join(sorted(_all(source, columns)[name] for name in new))
@@ -170,17 +193,6 @@ class TableSettings:
                 " If it was renamed, use the new name in the table's settings, otherwise remove the"
                 " old one. Then start again; nothing is lost.",
                 key=self._name_for(source),
-            )
-
-    def _warn_of_unmasked(self, source: ChangeSource, new: Sequence[str]) -> None:
-        settings = self.of(source)
-        new = [column for column in new if (source, column) not in self._announced]
-        if new and settings is not None and settings.masks and not settings.columns:
-            self._announced.update((source, column) for column in new)
-            log.warning(
-                "The table %s has masks, and its new column %s goes into the feed unmasked. Mask"
-                " it, or list the allowed `columns`, which keeps new ones out.",
-                *(source.full_name, ", ".join(new)),
             )
 
     def _named(self, source: ChangeSource) -> frozenset[str]:
@@ -195,7 +207,7 @@ class TableSettings:
         """Whether a table's changes may have to be filtered."""
         is_gone = self._there is not None and source not in self._there
         is_suspect = source in self.copies or (is_gone and bool(self._hidden))
-        return self.of(source) is not None or is_suspect
+        return self.of(source) is not None or is_suspect or self.columns.of(source) is not None
 
     def outdated(self, source: ChangeSource, row: Iterable[str], key: Collection[str]) -> set[str]:
         """Return columns of an old row whose values may be hidden today under another name.

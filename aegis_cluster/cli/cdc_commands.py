@@ -178,7 +178,7 @@ def _described(entry: dict[str, Any]) -> str:
     if verified := entry.get("verified"):
         age_ms = max(0, time.time_ns() // 1_000_000 - verified["time_ms"])
         parts.append(f"verified {seconds(age_ms)} ago: {verified['verdict']}")
-    parts += filter(None, (entry["error"], entry.get("warning")))
+    parts += filter(None, (entry["error"], entry.get("erasing"), entry.get("warning")))
     return f"{entry['feed']}: {role} ({entry['holder']}); {'; '.join(parts)}"
 
 

@@ -64,7 +64,7 @@ def show_report(report: VerifyReport, *, is_repair: bool) -> None:
     verdicts = {
         "equal": "equal",
         "repaired": f"equal after a repair of {rows}",
-        "differs": f"differs in {rows}{advice}",
+        "differs": f"differs in {rows}{advice}" if report.wrong else "differs",
         "unknown": "it cannot be known whether it equals the tables",
     }
     say(f"feed {report.feed}: {verdicts[report.verdict]}")

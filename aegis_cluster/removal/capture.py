@@ -10,6 +10,7 @@ from aegis_cluster.basics.topic_roles import CDC_TOPIC
 from aegis_cluster.cdc import control_topic
 from aegis_cluster.cdc.connector import identity_of
 from aegis_cluster.cdc.installation import Installer, without_connector
+from aegis_cluster.cdc.mirror.columns import COLUMNS_PREFIX
 from aegis_cluster.cdc.mirror.owners import OWNER_PARTITION
 from aegis_cluster.databases.names import name_of
 from aegis_cluster.errors import GroupNotFound
@@ -113,7 +114,7 @@ async def plan_mirror(
     database = name_of(address)
 
     def is_key(key: str) -> bool:
-        return key == feed or key.startswith(f"{feed}/")
+        return key == feed or key.startswith((f"{feed}/", f"{COLUMNS_PREFIX}{feed}/"))
 
     def table_of(key: str, partition: int) -> str | None:
         # A row with this reserved partition number records that a mirror writes a table.
@@ -133,8 +134,8 @@ async def plan_mirror(
     await in_thread_to_end(partial(plan_writer, removal, address, feed, is_key, table_of, keeps))
     if drops_tables and removal.artifacts:
         removal.notes.append(
-            "A new mirror gets back only what the feed still has, and after `aegis cdc snapshot`"
-            " what the source has now. Rows that only these tables have cannot come back: those"
-            " that you added, and deleted ones if the connector leaves out deletes."
+            "A new mirror gets back only what the feed or its source still has. Rows that only"
+            " these tables have cannot come back: those that you added, and deleted ones if the"
+            " connector leaves out deletes."
         )
     consumers.claim(removal, consumers.where(is_there))

@@ -71,6 +71,7 @@ class CatalogTable(Struct, frozen=True, omit_defaults=True):
         inheritance.
     is_partitioned: only its partitions have rows.
     obstacle: the end of a sentence that says why the feed lacks its rows.
+    hides: the connector masks some of its columns, or keeps them out.
     """
 
     schema: str
@@ -82,6 +83,7 @@ class CatalogTable(Struct, frozen=True, omit_defaults=True):
     references: tuple[Reference, ...] = ()
     is_partitioned: bool = False
     obstacle: str = ""
+    hides: bool = False
 
     @property
     def full_name(self) -> str:

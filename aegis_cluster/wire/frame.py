@@ -63,6 +63,8 @@ _INDEX: Final = struct.Struct("<24xQ")
 _NUMBER_MAX: Final = 2**63 - 1
 TERM_MAX: Final = 2**31 - 1
 """The largest term that fits the leader epoch of a batch: 68 years at one election a second."""
+SEAL: Final = b"\x81\xa4seal\xc3"
+"""The payload of a POSITION frame that changes no state: `{"seal": true}` in MessagePack."""
 
 
 class FrameKind(IntEnum):
@@ -342,6 +344,12 @@ def _check_gap(header: FrameHeader, previous_chain: bytes | None, payload: bytes
     after = payload[CHAIN_BYTES : 2 * CHAIN_BYTES]
     if after != header.chain or previous_chain not in (None, before):
         raise CorruptRecord("gap does not continue the log", index=header.index)
+
+
+def is_seal(frame: Bytes) -> bool:
+    """Whether a frame begins a new segment, and a new object in remote storage."""
+    header = decode_header(frame)
+    return header.kind is FrameKind.POSITION and bytes(frame_payload(frame, header)) == SEAL
 
 
 def frame_payload(buffer: Bytes, header: FrameHeader, position: int = 0) -> memoryview:

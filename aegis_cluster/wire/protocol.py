@@ -171,6 +171,10 @@ class Api(IntEnum):
     FEED_FENCE = 60  # FEED: a CDC topic
     FEED_APPEND = 61
     FEED_READ = 62
+    LOG_SEAL = 63  # LOG: the erasure of old records
+    LOG_ERASE = 64
+    LOG_READERS = 65
+    LOG_ERASED = 66
 
     EVENT_APPEND = 70
     EVENT_READ = 71

@@ -111,7 +111,8 @@ def test_a_cancelled_read_keeps_the_transaction_whole() -> None:
 
     async def work() -> None:
         feed: Any = Feed()
-        changes = ChangeSubscription(feed, "shop", ["*"], CDCConfig(), lambda: None, None)
+        config = CDCConfig(snapshot=False)
+        changes = ChangeSubscription(feed, "shop", ["*"], config, lambda: None, None)
         steps = changes.transactions()
         feed.batches.put_nowait([record("c", 1, "a")])
         with pytest.raises(TimeoutError):

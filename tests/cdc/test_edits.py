@@ -53,26 +53,11 @@ def test_an_old_standby_does_not_take_a_new_mask_off(shop, caplog):
     first.stop()
     masked = started(shop.connector(tables=MASKED))
     shop.settle(masked, mirror)
-    assert "keeps the earlier values of mail in users" in masked.part.state.warning
     standby._program.resume()
     masked.stop()
     with pytest.raises(ConfigError, match="started later"):
         standby.run(standby.part.stopped())
     assert mails(shop) == {"***"}
-
-
-@pytest.mark.parametrize(
-    ("settings", "hidden"),
-    [({"masks": {"mail": "***"}}, "mail"), ({"columns": ["id"]}, "the columns that were not")],
-)
-def test_a_rollback_that_shows_hidden_values_gets_a_warning(shop, settings, hidden):
-    hiding = started(shop.connector(tables={"users": CDCConfig(**settings)}))
-    shop.settle(hiding)
-    hiding.stop()
-    (warning,) = shop.connector().plan().warnings
-    assert warning.startswith(f"The settings of users no longer hide {hidden}")
-    left_out = shop.connector(tables={"users": CDCConfig(columns=["id", "name"])})
-    assert not any("no longer hide" in warning for warning in left_out.plan().warnings)
 
 
 def test_a_text_as_the_mask_of_a_key_is_rejected_before_the_table_is_emptied(shop):
@@ -83,6 +68,11 @@ def test_a_text_as_the_mask_of_a_key_is_rejected_before_the_table_is_emptied(sho
     (refusal,) = masked.plan().refusals
     assert refusal.startswith("'id' is part of the key of users")
     assert refusal in str(masked.start())
+
+
+def test_the_plan_of_a_new_feed_rejects_a_text_as_the_mask_of_a_key(shop):
+    (refusal,) = shop.connector(tables={"users": CDCConfig(masks={"id": "***"})}).plan().refusals
+    assert refusal.startswith("'id' is part of the key of users")
 
 
 def test_rows_that_only_the_mirror_has_stay_until_their_loss_is_accepted(shop):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from contextlib import closing
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -400,18 +399,12 @@ def test_a_restored_database_and_a_recreated_feed_are_read_again(
         {"operations": Operation.INSERT}, {"operations": "insert"}, {"columns": "name"},
         {"columns": []}, {"masks": ["name"]}, {"masks": None}, {"masks": {"name": 5}}, {"where": 5},
         {"where": asyncio.sleep}, {"masks": {"name": asyncio.sleep}},
-        {"group_id": "billing", "name": "mail"}, {"ack_mode": "never"}, {"start": "now"},
+        {"ack_mode": "never"}, {"start": "now"},
     ],
 )  # fmt: skip
 def test_a_cdc_config_refuses_invalid_values(fields: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=next(iter(fields))):
         CDCConfig(**fields)
-
-
-def test_the_name_in_a_cdc_config_may_be_given_as_group_id() -> None:
-    config = CDCConfig(group_id="billing")
-    assert config == CDCConfig(name="billing")
-    assert replace(config, name="mail") == CDCConfig(name="mail")
 
 
 def test_a_cdc_config_accepts_text_for_its_enums() -> None:

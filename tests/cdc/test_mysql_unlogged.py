@@ -360,6 +360,8 @@ def test_the_key_is_the_one_that_the_server_takes(server: MySQLServer, is_away: 
 def test_a_feed_of_release_2_has_its_wrong_keys_mended_once(
     server: MySQLServer, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("INFO", "aegis_cluster.cdc")
+
     async def play() -> None:
         server.run(*table("u", "id INT NOT NULL UNIQUE, v INT"))
         async with Feed(server) as feed:

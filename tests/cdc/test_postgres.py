@@ -278,6 +278,7 @@ def can_log_in(server: PostgresServer, password: str) -> bool:
 
 async def changes_of_tables(cdc: CDCEngine, cursor: Any, caplog: pytest.LogCaptureFixture) -> None:
     """Create a table with an unknown type, drop it, and ask for its snapshot."""
+    caplog.set_level("INFO", "aegis_cluster.cdc")
     async with cdc.subscribe("made") as changes:
         cursor.execute("CREATE TYPE point_of AS (x int, y int)")
         cursor.execute("CREATE TABLE made (id int PRIMARY KEY, p point_of)")
@@ -377,7 +378,7 @@ def test_sources_that_cannot_be_captured_are_refused_with_advice(
             cursor.execute("CREATE ROLE locked LOGIN PASSWORD 'right'")
             cursor.execute("GRANT CREATE ON DATABASE postgres TO reader")
             reader = PostgresSource(server.dsn.replace("postgres@", "reader@"), tables=["t"])
-            assert "own the tables" in await refused(engine, reader)
+            assert "GRANT postgres TO reader" in await refused(engine, reader)
             hba = server.directory / "pg_hba.conf"
             hba.write_text("local all locked scram-sha-256\n" + hba.read_text())
             cursor.execute("SELECT pg_reload_conf()")

@@ -624,7 +624,7 @@ def test_columns_added_to_existing_rows_are_captured(server: PostgresServer) -> 
         capture.execute("ALTER TABLE t RENAME COLUMN x TO w")
         await capture.until_same()
         count = len(capture.changes)
-        capture.execute("ALTER TABLE t ADD COLUMN v int, DROP COLUMN y")
+        capture.execute("ALTER TABLE t ADD COLUMN v int")
         capture.execute("INSERT INTO t VALUES (3)")
         database = capture.runner.source._opened()  # type: ignore[union-attr]
         database._watch.look_at = 0.0

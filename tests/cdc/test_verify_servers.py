@@ -12,6 +12,7 @@ import pytest
 from aegis_cluster import StreamingEngine, TopicConfig
 from aegis_cluster.cdc import CDCEngine, MySQLSource, PostgresSource, PostgresTarget, SQLiteTarget
 from aegis_cluster.cdc.verify import probe
+from aegis_cluster.errors import SourceError
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.servers.mariadb_server import mariadb
 from tests.cdc.mysql_servers import SERVERS, captured
@@ -108,7 +109,9 @@ def server():
 
 
 @needs_postgres()
-def test_postgres_is_verified_with_a_mirror_in_postgres(tmp_path, server):
+def test_postgres_is_verified_with_a_mirror_in_postgres(tmp_path, server, monkeypatch):
+    # The changes are lost by moving the slot, at which the connector would stop.
+    monkeypatch.setattr("aegis_cluster.cdc.postgres.reader.behind", lambda *_: [])
     copies = (table.replace("TABLE ", "TABLE copy.") for table in TABLES)
     execute(server, "CREATE SCHEMA copy", *copies, "ALTER TABLE copy.t ALTER price TYPE real")
     source = PostgresSource(server.dsn, tables=["t", "days", "bag"])
@@ -122,6 +125,42 @@ def test_postgres_is_verified_with_a_mirror_in_postgres(tmp_path, server):
 
     target = PostgresTarget(server.dsn, schema="copy")
     asyncio.run(verified_under_load(tmp_path, server, source, target, change_unlogged))
+
+
+@needs_postgres()
+def test_a_moved_slot_a_dropped_column_and_a_keyless_table_leave_no_wrong_copy(tmp_path, server):
+    execute(server, "CREATE SCHEMA copy", "CREATE TABLE u (id int PRIMARY KEY, fax text)")
+    execute(server, "CREATE TABLE copy.u (LIKE u INCLUDING ALL, note text DEFAULT 'ours')")
+    execute(server, "INSERT INTO u VALUES (1, 'secret')")
+    target = PostgresTarget(server.dsn, schema="copy")
+
+    async def verdict(engine, tables, **options):
+        cdc = CDCEngine(engine, PostgresSource(server.dsn, tables=tables, **options))
+        async with cdc, cdc.apply_to(target, "u") as mirror:
+            return (await cdc.verify(mirrors=mirror)).verdict
+
+    async def work():
+        async with StreamingEngine.open(tmp_path / "data") as engine:
+            assert await verdict(engine, ["u"]) == "equal"
+            execute(server, "ALTER TABLE u DROP COLUMN fax")
+            assert await verdict(engine, ["u"]) == "equal"
+            execute(
+                server, "INSERT INTO u VALUES (2)",
+                "SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots",
+                "SELECT pg_replication_slot_advance('aegis_postgres', pg_current_wal_lsn())",
+            )  # fmt: skip
+            with pytest.raises(SourceError, match="moved"):
+                await verdict(engine, ["u"])
+            assert await verdict(engine, ["u"], on_lost_slot="snapshot") == "equal"
+            execute(server, "CREATE TABLE visits (at int)")
+            with pytest.raises(SourceError, match="REPLICA IDENTITY FULL"):
+                await verdict(engine, ["u", "visits"])
+            assert await verdict(engine, ["u", "vis*"]) == "unknown"
+
+    asyncio.run(work())
+    with closing(server.connect()) as connection, connection.cursor() as cursor:
+        cursor.execute("SELECT * FROM copy.u ORDER BY id")
+        assert cursor.fetchall() == [(1, None, "ours"), (2, None, "ours")]
 
 
 @needs_postgres()

@@ -55,6 +55,7 @@ FILTERS = {
     "snapshot": [True, False],
 }
 CHOICES = {"on_edit": [None, None, "rebuild", "refuse"], "accept_loss": [False, False, True]}
+REMEDIES = ("revision", "keep", "reveal")
 SOURCES = [{}, {}, {"tables": ["users"]}, {"tables": ["users", "orders"]}, {"exclude": ["orders"]}]
 NAMES = [["users"], ["orders"], ["users", "orders"], ["*"], ["u*"]]
 
@@ -69,7 +70,7 @@ def test_each_option_is_drawn_or_has_no_effect():
     check_options(
         options_of(*parts),
         drawn=[
-            *(f"CDCConfig.{name}" for name in (*FILTERS, *CHOICES, "start", "revision", "keep")),
+            *(f"CDCConfig.{name}" for name in (*FILTERS, *CHOICES, *REMEDIES, "start")),
             *(f"{name}.{option}" for name in names for option in ("tables", "exclude")),
             *("CDCEngine.source", "CDCEngine.tables", "CDCEngine.apply_to.tables"),
             *("CDCEngine.subscribe.tables", "CDCEngine.subscribe.config"),
@@ -89,6 +90,7 @@ def test_each_option_is_drawn_or_has_no_effect():
                 f"CDCEngine.apply_to.{name}": errors
                 for name in ("skip", "on_error", "dead_letter", "accept_loss")
             },
+            "CDCEngine.apply_to.keep_columns": "it concerns columns that are dropped later",
             "PostgresSource.keeps_max": "it limits the server's log",
             "CDCConfig.ack_mode": "it says when a change counts as handled",
             "CDCEngine.engine": "it is the connection",
@@ -117,8 +119,10 @@ def deployments(rollout, old, new):
 def remedied(chance, config, refusals):
     """Return the settings after one of the remedies that the first refusal prints, if there is
     one."""
-    found = re.findall(r"(revision|keep|accept_loss)=('\w+'|\d+)", refusals[0])
+    found = re.findall(r"(revision|keep|accept_loss|reveal)=('\w+'|\d+|\[.*?\])", refusals[0])
     name, text = chance.choice(found or [(None, None)])
+    if name == "reveal":
+        return replace(config, reveal=[*config.reveal, *literal_eval(text)])
     return name and replace(config, **{name: literal_eval(text)})
 
 
@@ -194,9 +198,7 @@ def edit_connector(directory, seed):
             copied = shop.rows("copy.db", "users")
             if not plan.losses:
                 assert only_copies <= {row["id"] for row in copied}
-            assert all(
-                "history of the feed" in it or "no longer hide" in it for it in plan.warnings
-            )
+            assert not plan.warnings
             fresh = fresh_rows(shop, "users", config)
             if is_whole and config.snapshot:
                 has_deletes = config.operations is None or len(config.operations) > 2

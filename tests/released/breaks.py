@@ -37,6 +37,11 @@ BREAKS = (
     "aegis_cluster.sync.Running.finish close_windows",
     "aegis_cluster.stream.ProcessorSettings idle_timeout",
     "aegis_cluster.stream.settings.ProcessorSettings idle_timeout",
+    # Capture, views and events
+    "aegis_cluster.cdc.CDCConfig.group_id",
+    "aegis_cluster.cdc.CDCConfig group_id",
+    "aegis_cluster.cdc.CDCConfig: group_id",
+    "aegis_cluster.cdc.CDCConfig: arguments by place",
     # Older releases
     "aegis_cluster.cdc.PostgresTarget.place ",
     "aegis_cluster.cdc.SQLiteTarget.place ",

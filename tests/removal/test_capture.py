@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from aegis_cluster import sync
-from aegis_cluster.cdc import CDCConfig, SQLiteSource, Truncate, release_column
+from aegis_cluster.cdc import CDCConfig, Truncate, release_column
 from aegis_cluster.cdc.configuration import source_at
 from aegis_cluster.errors import ConfigError, Misuse, SourceError
 from aegis_cluster.stream import changes
@@ -203,14 +203,3 @@ def test_a_restored_file_is_read_again_after_its_capture_was_removed(engine, aeg
     aegis("cdc remove sqlite:shop.db --only database --yes")
     with capture(engine, shop.url) as cdc, cdc.subscribe("users") as feed:
         assert [type(next(feed)).__name__ for _ in range(3)] == ["Insert", "Truncate", "Insert"]
-
-
-def test_a_new_column_beside_masked_ones_gets_a_warning(engine, caplog):
-    shop = SQLiteFile("shop")
-    shop.ask(USERS, ANN)
-    masks = {"users": CDCConfig(masks={"fax": "*"})}
-    with sync.CDCEngine(engine, SQLiteSource(shop.path), tables=masks) as cdc:
-        shop.ask("ALTER TABLE users ADD mail")
-        with cdc.subscribe("users") as feed:
-            next(change for change in feed if "mail" in getattr(change, "new_row", ()))
-    assert caplog.text.count("new column mail goes into the feed unmasked") == 1

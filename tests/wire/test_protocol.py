@@ -235,6 +235,7 @@ def test_api_numbers_never_change() -> None:
     later |= {"LATER_CANCEL": 240, "LATER_LIST": 241, "LATER_COUNT": 242, "LATER_SHIP": 243}
     later |= {"LATER_FULL": 244}
     later |= {"FEED_FENCE": 60, "FEED_APPEND": 61, "FEED_READ": 62}
+    later |= {"LOG_SEAL": 63, "LOG_ERASE": 64, "LOG_READERS": 65, "LOG_ERASED": 66}
     later |= {"EVENT_APPEND": 70, "EVENT_READ": 71, "EVENT_READ_MANY": 72, "EVENT_READ_PREFIX": 73}
     later |= {"EVENT_LIST": 74, "EVENT_STAMPS": 75, "EVENT_RESERVE": 76}
     subscriptions = "OPEN POLL REPORT SETTLE - LEAVE DESCRIBE LIST PARKED REPLAY DELETE"

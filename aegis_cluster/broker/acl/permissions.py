@@ -20,6 +20,7 @@ from aegis_cluster.wire.messages import (
     backups,
     bootstrap,
     delayed,
+    erasure,
     events,
     feeds,
     groups,
@@ -269,6 +270,10 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     feeds.ReadFeed: RequestPermissions((_topic(READ, "log"),)),
     feeds.FenceFeed: RequestPermissions((_topic(WRITE, "log"),)),
     feeds.AppendToFeed: RequestPermissions((_topic(WRITE, "log"),)),
+    erasure.SealLog: RequestPermissions((_topic(WRITE, "log"),)),
+    erasure.EraseLog: RequestPermissions(
+        (_topic(WRITE, "log"),), reply_filter=reply_filters.awaited
+    ),
     events.AppendEvents: RequestPermissions(
         (),
         "appends",

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.security.acl.model import ADMINISTER, CLUSTER_NAME, Kind, Operation, Permission
 from aegis_cluster.security.acl.redaction import REDACTED, visible_damage
+from aegis_cluster.wire.messages.reports import GROUP_BASED_KINDS
 from aegis_cluster.wire.messages.users import User
 from aegis_cluster.wire.report_rights import visible_part
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from aegis_cluster.security.acl.model import Caller
     from aegis_cluster.wire.messages import (
         delayed,
+        erasure,
         records,
         subscription_admin,
         subscriptions,
@@ -92,6 +94,13 @@ def reports(visibility: Visibility, reply: Reports) -> None:
         return visibility.authorizer.permits(visibility.caller, Permission(operation, kind, name))
 
     reply.rows = tuple(seen for row in reply.rows if (seen := visible_part(row, permits)))
+
+
+def awaited(visibility: Visibility, reply: erasure.ErasureState) -> None:
+    for row in reply.awaited:
+        is_hidden = row.kind in GROUP_BASED_KINDS and not visibility.sees(Kind.GROUP, row.name)
+        if is_hidden or (row.kind == "topic" and not visibility.topic(row.name)):
+            row.name = HIDDEN_TOPIC
 
 
 def dead_letter(

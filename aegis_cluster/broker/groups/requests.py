@@ -16,6 +16,7 @@ from aegis_cluster.broker.command_log import Coordinators
 from aegis_cluster.broker.groups.commands import NO_OFFSET_METADATA, Configure
 from aegis_cluster.broker.groups.coordinator import GroupCoordinator
 from aegis_cluster.broker.groups.decisions import SubscribedTopic, Topics
+from aegis_cluster.broker.groups.log_readers import readers_of
 from aegis_cluster.broker.groups.readers import without_reader
 from aegis_cluster.broker.groups.report_requests import ReportRequests
 from aegis_cluster.errors import ConfigError, GroupNotFound, NotReady
@@ -25,6 +26,7 @@ from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.messages import groups as messages
 from aegis_cluster.wire.messages import hosted
 from aegis_cluster.wire.messages.base import EmptyReply
+from aegis_cluster.wire.messages.erasure import AskReaders
 from aegis_cluster.wire.messages.groups import FROM_BEGINNING, NO_POSITION
 from aegis_cluster.wire.protocol import buffer_at
 
@@ -66,6 +68,7 @@ class GroupRequests(Coordinators[GroupCoordinator]):
                 hosted.ChangeConfigs: self._configure,
                 hosted.CommitHosted: self.delegating_handler(GroupCoordinator.commit_hosted),
             },
+            peer_handlers={AskReaders: self.read_handler(readers_of)},
             follow=self._expire,
             on_metadata=self.metadata_changed,
         )

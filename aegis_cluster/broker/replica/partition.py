@@ -637,6 +637,13 @@ class Partition:
         self._manager.due(self)
         return entry.index
 
+    def advance_log_start(self, offset: RecordOffset) -> None:
+        """Propose a start, unless the log has that or a later one already."""
+        self.step()  # a start that retention has just proposed is in the log after this
+        if offset > max([self.log_start_offset, *(at for _, at in self.log.log_starts)]):
+            self.set_log_start(offset)
+            self.step()  # and retention sees this one, so that the start never moves back
+
     def _start_note(self, start: RecordOffset) -> bytes:
         """Say where the records end, if the offsets just below a new start have none."""
         end: int = start

@@ -11,7 +11,7 @@ from aegis_cluster.broker.replica.expiry import wanted_local_start
 from aegis_cluster.ids import LogIndex, RecordOffset
 from aegis_cluster.limits import MIB
 from aegis_cluster.wire import kafka_configs
-from aegis_cluster.wire.frame import decode_header
+from aegis_cluster.wire.frame import decode_header, is_seal
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -90,6 +90,9 @@ def _end_of_closed(log: PartitionLog, first: int, last: LogIndex, size: int) -> 
     while taken < size and position + 1 < len(segments):
         following = segments[position + 1]
         if following.header.before.index > last or following.first_append_ms() > until_ms:
+            break
+        index = segments[position].base_index
+        if is_seal(log.read(index, index, 1).data):
             break
         taken += segments[position].end
         position += 1

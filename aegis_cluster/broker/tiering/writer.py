@@ -79,6 +79,8 @@ class RemoteWriter:
         self._object_bytes = int(planning.OBJECT_BYTES * env.context.memory_share)
         self._cleanups = cleanup.CleanupSchedule(env.now_ms)
         self._open_page_at_ms = 0
+        self.may_have_unlisted = True
+        """Whether its folder may have objects that the list lacks."""
 
     @property
     def leads(self) -> bool:
@@ -128,11 +130,15 @@ class RemoteWriter:
             self._fail()
             return
         if entry.removed:
-            self._cleanups.want(self._env.now_ms)
+            self._want_cleanup()
         partition.on_commit(index, partial(self._on_done, self, True), lambda _: self._fail())
 
-    def _fail(self) -> None:
+    def _want_cleanup(self) -> None:
+        self.may_have_unlisted = True
         self._cleanups.want(self._env.now_ms)
+
+    def _fail(self) -> None:
+        self._want_cleanup()
         self._on_done(self, False)
 
     # ---- writing
@@ -237,6 +243,7 @@ class RemoteWriter:
                 self._deleted(None)
 
         self._cleanups.began(self._env.now_ms)
+        self.may_have_unlisted = False  # unless this step fails, or leaves some
         job = partial(cleanup.list_folder, self._folder, self._remote.objects)
         self._store.request(CLEANING, job, listed)
 
@@ -258,12 +265,13 @@ class RemoteWriter:
             self._deleted(error)
             return
         if len(own) > cleanup.DELETES_MAX:
-            self._cleanups.want(self._env.now_ms)
+            self._want_cleanup()
         names = own[: cleanup.DELETES_MAX]
         self._store.request(CLEANING, lambda archive: archive.delete(*names), self._deleted)
 
     def _deleted(self, error: AegisError | None) -> None:
         if error is not None:
+            self.may_have_unlisted = True
             self._cleanups.failed(self._env.now_ms)
         self._on_done(self, True)
 

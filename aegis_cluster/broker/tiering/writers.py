@@ -55,6 +55,16 @@ class RemoteWriters:
             if partition.is_ready_leader and self._settings_of(partition) is not None:
                 self._ready[self._writer_of(partition)] = None
 
+    def has_objects_before(self, partition: Partition, offset: int) -> bool:
+        """Whether remote storage may have records before an offset, of a partition led here."""
+        remote = partition.state.remote
+        if not remote.writers:
+            return False
+        writer = self._writers.get(partition.log_id)
+        if writer is None or not writer.leads or writer in self._busy or writer.may_have_unlisted:
+            return True
+        return any(stored.begin.offset < offset for stored in remote.objects)
+
     def _settings_of(self, partition: Partition) -> TopicSettings | None:
         topic = self._env.topic_of(partition.log_id)
         return topic.settings if topic is not None and topic.settings.was_tiered else None

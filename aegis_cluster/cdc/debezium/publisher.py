@@ -20,6 +20,7 @@ from aegis_cluster.cdc.edits.publishers import DEBEZIUM, PublisherPlanner
 from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Truncate
 from aegis_cluster.cdc.publisher import RECORD_ERRORS, FeedPublisher
+from aegis_cluster.cdc.whole_tables import WholeTables
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.topics import UNLIMITED, TopicConfig, create_named_topic
 from aegis_cluster.errors import ConfigError
@@ -106,6 +107,9 @@ class DebeziumPublisher(FeedPublisher):
         self._topics: dict[str, ChangeSource] = {}
         """Existing topics, with the table of each."""
         self._partitions: dict[str, int] = {}
+
+    async def _on_first_start(self) -> None:
+        await WholeTables(self._engine, self._feed, ["*"]).request()
 
     async def _prepare(self, messages: Sequence[ReceivedMessage]) -> Sequence[_Record]:
         prepared = []

@@ -2,6 +2,7 @@
 
 - `selections`: the stored form of a `CDCConfig`, and how two of them differ.
 - `decision`: decides which tables an edited connector reads again. `connector` carries that out.
+- `erasure`: removes the history that has newly hidden values.
 - `groups`: the definitions of readers that keep their positions in a consumer group, which are
   `subscriptions` and `publishers`.
 

@@ -6,9 +6,8 @@ new settings. They are removed from it once the feed has their rows, so a crash 
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -16,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from aegis_cluster import versions
+from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.cdc.checks import check_source
 from aegis_cluster.cdc.control_topic import POLL_S, identity_of, load, store
 from aegis_cluster.cdc.edits.decision import (
@@ -26,9 +27,20 @@ from aegis_cluster.cdc.edits.decision import (
     decide,
     inferred,
 )
+from aegis_cluster.cdc.edits.erasure import (
+    Erasure,
+    debezium_topics,
+    erase,
+    seal,
+    tables_to_keep,
+    waiting_for,
+)
 from aegis_cluster.cdc.edits.selections import Selection, as_json, from_json
-from aegis_cluster.cdc.names import is_table
+from aegis_cluster.cdc.feed_log import feed_if_any
+from aegis_cluster.cdc.hidden_columns import StoredColumns, closed_at, load_columns
+from aegis_cluster.cdc.names import captured_in, is_table
 from aegis_cluster.cdc.source import RESNAPSHOT_ADVICE
+from aegis_cluster.cdc.table_settings import TableSettings
 from aegis_cluster.cdc.verify.checkpoints import feed_ends
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.plans import Definition, PartPlan, Planner
@@ -37,7 +49,6 @@ from aegis_cluster.errors import (
     ConfigError,
     Forbidden,
     SourceError,
-    TopicNotFound,
 )
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.schemas.catalog import POSTGRES
@@ -57,6 +68,7 @@ if TYPE_CHECKING:
 
 DEFINITIONS: Final = "definition"
 """The kind of the message in the control topic."""
+_LOOKS: Final = Backoff(POLL_S / 2, 2 * POLL_S)
 log = logging.getLogger(__name__)
 
 
@@ -65,6 +77,7 @@ class StoredConnector(msgspec.Struct, frozen=True):
     started_ms: when the program that stored the definition was started.
     snapshots, archives: see `Decision`. The snapshots are not complete yet.
     are_requested: the source has recorded these snapshots.
+    erasure: None once the feed's history has no value that the definition hides.
     """
 
     feed: str
@@ -75,6 +88,8 @@ class StoredConnector(msgspec.Struct, frozen=True):
     archives: tuple[str, ...] = ()
     replaced: tuple[str, ...] = ()
     accepted: tuple[str, ...] = ()
+    released: tuple[str, ...] = ()
+    erasure: Erasure | None = None
 
 
 class ConnectorPlanner(Planner):
@@ -105,7 +120,7 @@ class ConnectorPlanner(Planner):
         warnings = [c.text for c in checks if c.level in ("warning", "problem")]
         plan = replace(
             plan,
-            refusals=(*plan.refusals, *refusals),
+            refusals=tuple(dict.fromkeys((*plan.refusals, *refusals))),
             warnings=(*plan.warnings, *(text for text in warnings if text not in refusals)),
         )
         if tables is None or plan.refusals:
@@ -151,28 +166,51 @@ class ConnectorPlanner(Planner):
         if info.settings.kind != FEED_KIND:
             text = f"The topic {self.name!r} is not a change feed; give the source another name."
             return PartPlan(KIND, self.name, refusals=(text,))
-        _, decision = await self.decision(engine, info)
+        _, decision, _ = await self.decision(engine, info)
         plan = decision.as_plan()
-        if tables := [*decision.snapshots, *decision.new_tables]:
+        if tables := ["*"] if decision.hidden else [*decision.snapshots, *decision.new_tables]:
             plan = replace(plan, reread=await self._rows_of(tables))
         return plan
 
     async def decision(
         self, engine: StreamingEngine, feed: TopicInfo
-    ) -> tuple[StoredConnector | None, Decision]:
-        """Return what is stored, and what a start does. A feed without a definition is adopted."""
+    ) -> tuple[StoredConnector | None, Decision, StoredColumns]:
+        """Return what is stored, what a start does, and the columns that the feed has kept out. A
+        feed without a definition is adopted."""
         stored = await load(engine, DEFINITIONS, self.name, StoredConnector)
         if stored is not None and stored.feed != str(feed.identity):
             stored = None
         is_same = stored.definition == self.current if stored else not self.current.settings
+        columns = await load_columns(engine, feed)
         catalog = None
-        if not is_same:
+        if not is_same or (self.current.hides and not columns.tables):
             found = await CatalogReader(engine.cluster, self.name).read(engine.deadline(None))
             catalog = found.catalog if found else None
-        if stored is not None:
-            return stored, self._decide(stored, catalog)
-        old = self.current if catalog is None else inferred(self.current, catalog)
-        return None, self._decide(StoredConnector("", old), catalog)
+        adopted = self.current if stored or catalog is None else inferred(self.current, catalog)
+        last = stored or StoredConnector("", adopted)
+        decision = self._decide(last, catalog)
+        if catalog is not None:
+            columns = _with_catalog(columns, last.definition, catalog)
+        if decision.changes and columns.tables:
+            await self._check_revealed(decision, columns, catalog)
+        return stored, decision, columns
+
+    async def _check_revealed(
+        self, decision: Decision, columns: StoredColumns, catalog: Catalog | None
+    ) -> None:
+        """Decide by the database's present columns, since hidden ones may be renamed or gone."""
+        _, tables = await in_thread_to_end(partial(check_source, self._source, {}))
+        if tables is None:
+            return
+        settings = TableSettings(self._tables)
+        settings.columns = columns.with_renamed(tables.now, catalog)
+        try:
+            settings.update_tables(tables)
+        except ConfigError:  # the start says what is wrong
+            decision.revealing = []
+            return
+        # The feed gets nothing of a table that is not chosen. The edit that adds it is checked.
+        decision.revealing = [*settings.refusals(self.current.source.captures)]
 
     def _decide(self, stored: StoredConnector, catalog: Catalog | None = None) -> Decision:
         last = Decision(
@@ -180,6 +218,7 @@ class ConnectorPlanner(Planner):
             archives={*stored.archives},
             replaced=stored.replaced,
             accepted={*stored.accepted},
+            released={*stored.released},
         )
         old = stored.definition.renewed(self._tables)
         if old == self.current:
@@ -214,13 +253,16 @@ class ConnectorPlanner(Planner):
             return None
 
 
-async def feed_if_any(engine: StreamingEngine, feed: str) -> TopicInfo | None:
-    """Return a topic's description, without creating it."""
-    try:
-        await engine.describe_topic(feed)
-    except TopicNotFound:
-        return None
-    return await engine.cluster.topic(feed, engine.deadline(None))
+def _with_catalog(
+    columns: StoredColumns, definition: ConnectorDefinition, catalog: Catalog
+) -> StoredColumns:
+    """Add the tables that a release up to 0.7 has masked, which has stored no columns."""
+    for source, table in captured_in(catalog).items():
+        selection = definition.selection_of(source)
+        if selection.hides and columns.of(source) is None:
+            shown = [column.name for column in table.columns]
+            columns = columns.with_table(source, closed_at(source, shown, selection.masked))
+    return columns
 
 
 class ConnectorEdits:
@@ -242,26 +284,33 @@ class ConnectorEdits:
         self._started_ms = started_ms or now_ms()
         self._stored: StoredConnector | None = None
         self._next = StoredConnector(str(feed.identity), planner.current)
+        self.columns = StoredColumns()
+        """What the feed has kept out so far."""
 
     @property
     def has_snapshots(self) -> bool:
         """Whether the feed still lacks rows under the present settings."""
         return bool(self._next.snapshots)
 
+    @property
+    def erasing(self) -> str | None:
+        """A sentence about the erasure, while there is one."""
+        if self._next.erasure is None:
+            return None
+        return f"The earlier values of {self._next.erasure} are being erased."
+
     async def decide(self) -> Decision:
         """Compare settings. Raises `ConfigError` if the connector must not write to the feed."""
         name = self._feed.name
-        stored, decision = await self._planner.decision(self._engine, self._feed)
+        stored, decision, self.columns = await self._planner.decision(self._engine, self._feed)
         if stored is not None and decision.changes and stored.started_ms > self._started_ms:
             # Or an old standby would take a new mask off again.
             raise ConfigError(
                 f"A connector that was started later has given the feed {name} other settings, so"
                 " this one stops. To go back to its settings, start it again."
             )
-        if decision.refusals:
-            raise ConfigError(
-                f"The connector of {name} cannot start. {' '.join(decision.refusals)}"
-            )
+        if refusals := decision.as_plan().refusals:
+            raise ConfigError(f"The connector of {name} cannot start. {' '.join(refusals)}")
         self._stored = stored
         if stored is not None and stored.definition == self._planner.current:
             self._next = stored
@@ -278,6 +327,8 @@ class ConnectorEdits:
             archives=tuple(sorted(decision.archives)),
             replaced=decision.replaced,
             accepted=tuple(sorted(decision.accepted)),
+            released=tuple(sorted(decision.released)),
+            erasure=Erasure.joined(stored.erasure if stored else None, decision.hidden),
         )
         return decision
 
@@ -288,25 +339,101 @@ class ConnectorEdits:
             table for table, empties in self._next.snapshots.items() if empties
         ]
         if decision.actions:
-            log.warning(
+            log.info(
                 "The settings of feed %s have changed (%s). The connector will %s.",
                 *(self._feed.name, "; ".join(decision.changes), "; ".join(decision.actions)),
             )
         for lost in decision.losses:
-            log.warning("As accept_loss allows, the mirrors of %s lose %s.", self._feed.name, lost)
+            log.warning("The copies of feed %s lose %s.", self._feed.name, lost)
 
-    async def take_snapshots(self, snapshots: NotedSnapshots, checkpoints: Checkpoints) -> None:
-        """Request the snapshots, and wait until the feed has their rows."""
-        while self.has_snapshots:
+    async def carry_out(
+        self,
+        snapshots: NotedSnapshots,
+        checkpoints: Checkpoints,
+        show: Callable[[str | None], None],
+    ) -> None:
+        """Take the snapshots, and erase the history.
+
+        show: gets `erasing`, with what that waits for.
+        """
+        pauses = RetryDelays(_LOOKS)
+        while self.has_snapshots or self._next.erasure is not None:
             try:
-                if not self._next.are_requested:
-                    await self._request(snapshots, checkpoints.tracker)
-                    await self._store(msgspec.structs.replace(self._next, are_requested=True))
-                await checkpoints.reach()
-                await self._store(msgspec.structs.replace(self._next, snapshots={}))
-                checkpoints.tracker.emptied = []
-            except AegisError:
-                await asyncio.sleep(POLL_S)
+                await self._seal_feed(checkpoints.tracker.settings)
+                await self._take_snapshots(snapshots, checkpoints)
+                waiting = await self._erase(checkpoints)
+            except AegisError as error:
+                waiting = str(error)
+            show(self.erasing and f"{self.erasing} {waiting}".rstrip())
+            if waiting:
+                await pauses.wait()
+
+    async def _take_snapshots(self, snapshots: NotedSnapshots, checkpoints: Checkpoints) -> None:
+        """Request the snapshots, and wait until the feed has their rows."""
+        if not self.has_snapshots:
+            return
+        if not self._next.are_requested:
+            await self._request(snapshots, checkpoints.tracker)
+            await self._update(are_requested=True)
+        await checkpoints.reach()
+        await self._update(snapshots={})
+        checkpoints.tracker.emptied = []
+
+    async def _seal_feed(self, settings: TableSettings) -> None:
+        """Begin the erasure, unless nodes may still go back to a release that cannot do it."""
+        engine = self._engine
+        name = self._feed.name
+        erasure = self._next.erasure
+        if erasure is None or erasure.seals:
+            return
+        await engine.cluster.catch_up(None, engine.deadline(None))
+        is_possible = False
+        with suppress(Forbidden):  # to finalize a single node
+            is_possible = await engine.cluster.supports_feature(
+                versions.ERASURES, engine.deadline(None)
+            )
+        if is_possible:
+            tables = await tables_to_keep(engine, name, settings)
+            await self._begin_erasing(erasure, {name: await seal(engine, name)}, tables)
+
+    async def _begin_erasing(
+        self, erasure: Erasure, seals: dict[str, list[int]], tables: Iterable[str]
+    ) -> None:
+        await self._update(
+            erasure=msgspec.structs.replace(erasure, seals=seals, copied_to=[]),
+            snapshots=dict.fromkeys(tables, False) | self._next.snapshots,
+            are_requested=False,
+        )
+
+    async def _erase(self, checkpoints: Checkpoints) -> str:
+        """Take the next step of the erasure. Returns what that waits for, if anything."""
+        engine = self._engine
+        name = self._feed.name
+        if (erasure := self._next.erasure) is None:
+            return ""
+        if not erasure.seals:
+            return "That waits for `aegis cluster finalize`."
+        if not erasure.copied_to:
+            erasure = msgspec.structs.replace(
+                erasure, copied_to=(await checkpoints.reach()).offsets
+            )
+            await self._update(erasure=erasure)
+        for topic, seals in erasure.seals.items():
+            copied_to = erasure.copied_to if topic == name else seals
+            if awaited := await erase(engine, topic, seals, copied_to):
+                return waiting_for(name, awaited)
+        # Only now is it certain that no publisher writes further old values.
+        tables = [t for t in checkpoints.tracker.settings.tables if is_table(t, erasure.hidden)]
+        if len(erasure.seals) == 1 and (topics := await debezium_topics(engine, name, tables)):
+            more = {topic: await seal(engine, topic) for topic in topics}
+            await self._begin_erasing(erasure, erasure.seals | more, erasure.hidden)
+        else:
+            await self._update(erasure=None)
+            log.info("The feed %s has erased the earlier values of %s.", name, erasure)
+        return ""
+
+    async def _update(self, **changes: Any) -> None:
+        await self._store(msgspec.structs.replace(self._next, **changes))
 
     async def _request(self, snapshots: NotedSnapshots, column_filter: ColumnFilter) -> None:
         names = self._next.snapshots

@@ -15,8 +15,9 @@ import msgspec
 
 from aegis_cluster.cdc.edits.selections import Selection, listed, lower_revision
 from aegis_cluster.cdc.events import ChangeSource
+from aegis_cluster.cdc.hidden_columns import NEW_COLUMNS, how_to_reveal
 from aegis_cluster.cdc.names import is_table, normalize_case
-from aegis_cluster.cdc.selection import CDCConfig
+from aegis_cluster.cdc.selection import CDCConfig, text_on_key
 from aegis_cluster.cdc.source import NEW_FEED_ADVICE
 from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.client.plans import PartPlan, changed_settings, short_id, with_replaced
@@ -68,6 +69,10 @@ class ConnectorDefinition(msgspec.Struct, frozen=True):
         matching = (selection for name, selection in self.settings if is_table(table, [name]))
         return next(matching, Selection())
 
+    @property
+    def hides(self) -> bool:
+        return any(selection.hides for _, selection in self.settings)
+
     def renewed(self, configs: Mapping[str, CDCConfig]) -> ConnectorDefinition:
         """Return it with the present fingerprints where release 0.7 has seen the same functions."""
         settings = tuple(
@@ -96,6 +101,10 @@ class Decision:
     archives: the tables whose copies may have rows that the source has deleted.
     replaced: the versions of tables' settings that edits of functions have replaced.
     accepted: the tables for which `accept_loss=True` has been used up.
+    released: the tables that are no longer captured, and of which the feed has rows.
+    hidden: by table, the columns whose earlier values are to be erased.
+    revealing: the refusals that follow from the definitions alone. They count if the database has
+        not said which columns it has now.
     """
 
     feed: str
@@ -104,6 +113,9 @@ class Decision:
     archives: set[str] = field(default_factory=set)
     replaced: tuple[str, ...] = ()
     accepted: set[str] = field(default_factory=set)
+    released: set[str] = field(default_factory=set)
+    hidden: dict[str, list[str]] = field(default_factory=dict)
+    revealing: list[str] = field(default_factory=list)
     changes: list[str] = field(default_factory=list)
     actions: list[str] = field(default_factory=list)
     losses: list[str] = field(default_factory=list)
@@ -111,7 +123,7 @@ class Decision:
     warnings: list[str] = field(default_factory=list)
 
     def as_plan(self) -> PartPlan:
-        reads = bool(self.snapshots or self.new_tables)
+        reads = bool(self.snapshots or self.new_tables or self.hidden)
         return PartPlan(
             KIND,
             self.feed,
@@ -120,7 +132,7 @@ class Decision:
             actions=tuple(self.actions),
             reread=None if reads else 0,
             losses=tuple(self.losses),
-            refusals=tuple(self.refusals),
+            refusals=(*self.revealing, *self.refusals),
             warnings=tuple(self.warnings),
         )
 
@@ -143,25 +155,50 @@ def decide(
     may_start_over: the source has `on_lost_slot="snapshot"`.
     """
     decision = Decision(
-        feed, archives={*last.archives}, replaced=last.replaced, accepted={*last.accepted}
+        feed,
+        archives={*last.archives},
+        replaced=last.replaced,
+        accepted={*last.accepted},
+        released={*last.released},
     )
     _compare_sources(decision, old.source, new.source, may_start_over=may_start_over)
     for table in _known_tables(old, new, catalog):
         name = table.source.full_name
         was_chosen = old.source.captures(table.source)
         is_chosen = new.source.captures(table.source)
+        matching = (config for key, config in configs.items() if is_table(table.source, [key]))
+        before, now = (definition.selection_of(table.source) for definition in (old, new))
+        edit = _TableEdit(table, before, now, next(matching, CDCConfig()))
         if is_chosen and not was_chosen:
             decision.new_tables.append(name)
             decision.actions.append(f"capture {name}, and read its rows")
-        elif was_chosen and not is_chosen and table.is_captured:
+            if name in decision.released and edit.hidden:
+                decision.hidden[name] = edit.hidden
+            decision.released.discard(name)
+            continue
+        if was_chosen and not is_chosen and table.is_captured:
+            decision.released.add(name)
             decision.actions.append(
                 f"stop capturing {name}; the feed and its mirrors keep its rows"
             )
         elif table.is_captured:
-            matching = (config for key, config in configs.items() if is_table(table.source, [key]))
-            before, now = (definition.selection_of(table.source) for definition in (old, new))
-            _TableEdit(table, before, now, next(matching, CDCConfig())).add_to(decision)
-
+            edit.add_to(decision)
+        if name in decision.released and edit.hidden:
+            decision.refusals.append(
+                f"The settings of {name} hide {listed(edit.hidden)}, but the table is not captured,"
+                " so its mirrors would keep the values. Capture it until they are erased."
+            )
+    for name, columns in decision.hidden.items():
+        decision.actions.append(
+            f"erase the earlier values of {listed(columns)} in {name}: read all tables again, and"
+            " delete the feed's history once its readers have passed it"
+        )
+    if decision.hidden:
+        decision.losses += (
+            f"the earlier changes of {name} for new readers, since its settings leave out snapshots"
+            for name, selection in new.settings
+            if not selection.has_snapshots
+        )
     return decision
 
 
@@ -279,41 +316,38 @@ class _TableEdit:
         decision.changes += (f"{name}: {change}" for change in changes)
         key = self._names(self._table.key or ())
         decision.refusals += (
-            f"{column!r} is part of the key of {name}, so its mask has to be a function that"
-            " returns different texts for different values."
-            for column in self._new.masks
-            if self._names([column]) <= key
+            text_on_key(column, name) for column in self._new.masks if self._names([column]) <= key
         )
         if not self._old.has_deletions:
             decision.archives.add(name)
+        if unmasked := self._unmasked:
+            decision.revealing.append(how_to_reveal(name, unmasked))
         if refusal := self._refusal_of_version(decision):
             decision.refusals.append(refusal)
             return
-        if self._new.edited_masks(self._old) or self._new.has_edited_where(self._old):
+        edited = self._new.edited_masks(self._old) or self._new.has_edited_where(self._old)
+        if edited or self.hidden:
             old, new = (short_id(name, each.version) for each in (self._old, self._new))
             decision.replaced = with_replaced(decision.replaced, old, new)
         if self._needs_rows or self._leftovers:
             self._read_again(decision)
-        if unmasked := self._unmasked:
-            decision.warnings.append(
-                f"The settings of {name} no longer hide {unmasked}, so all readers of the feed"
-                f" {decision.feed} get the real values, also those of earlier rows. If this version"
-                " is a rollback, give it the newer settings first."
-            )
-        if hidden := self._hidden:
-            decision.warnings.append(
-                f"The history of the feed {decision.feed} keeps the earlier values of {hidden} in"
-                f" {name}, and so do topics published from it. To remove them from the feed, let"
-                f" its readers catch up, run `aegis topic alter {decision.feed} --retention 1m`,"
-                " and restore the retention once the messages are gone. Then run `aegis cdc"
-                " snapshot` for each table, for new readers."
-            )
+        if hidden := self.hidden:
+            decision.hidden[name] = hidden
 
     def _refusal_of_version(self, decision: Decision) -> str:
         old, new = self._old, self._new
         if new.revision < old.revision:
             return lower_revision(f"the settings of {self._name}", new.revision, old.revision)
         is_replaced = short_id(self._name, new.version) in decision.replaced
+        shown = [
+            *new.reveal,
+            *(name for name in new.changed_masks(old) if name in new.mask_functions),
+        ]
+        if is_replaced and shown and not self._is_revised:
+            return (
+                f"A later version has hidden more of {listed(shown)} in {self._name} than these"
+                f" settings do. To go back to them on purpose, set revision={old.revision + 1}."
+            )
         may_rebuild = self._is_revised or not (is_replaced or self._config.on_edit == "refuse")
         if may_rebuild or not self._has_edited_function:
             return ""
@@ -377,6 +411,7 @@ class _TableEdit:
             self._is_revised
             or bool(self._masks)
             or has_more_columns
+            or not {*new.reveal} <= {*old.reveal}
             or has_more_changes
             or has_more_rows
         )
@@ -415,22 +450,33 @@ class _TableEdit:
         return [name for name in had if normalize_case(self._table.source, name) not in kept]
 
     @property
-    def _hidden(self) -> str:
-        masked = (name for name in self._masks if self._new.is_masked(name))
-        return listed(dict.fromkeys((*masked, *self._dropped_columns)))
-
-    @property
-    def _unmasked(self) -> str:
-        columns = self._new.columns or self._table.columns
-        unmasked = [
+    def hidden(self) -> list[str]:
+        """The columns of which the feed's history may have values that the settings hide now."""
+        old, new = self._old, self._new
+        if self._is_revised and new.hides:
+            return new.masked + ["the columns that are not listed"] * bool(new.columns)
+        # A text has shown nothing. A column that the feed lacks was left out, or has a new name.
+        lacks_columns = old.hides and bool(self._table.columns)
+        masked = [
             name
             for name in self._masks
-            if not self._new.is_masked(name)
-            and (not columns or self._names([name]) <= self._names(columns))
+            if new.is_masked(name) and not self._names([name]) <= self._names(old.masks)
+            if not lacks_columns or self._names([name]) <= self._names(self._table.columns or ())
         ]
-        if self._old.columns is not None and self._new.columns is None:
-            unmasked.append("the columns that were not listed")
-        return listed(unmasked)
+        return [*dict.fromkeys((*masked, *self._dropped_columns))]
+
+    @property
+    def _unmasked(self) -> list[str]:
+        new = self._new
+        named = self._names([*new.masked, *new.reveal])
+        unmasked = [
+            name
+            for name in self._old.masked
+            if not self._names([name]) <= named
+            and (new.columns is None or self._names([name]) <= self._names(new.columns))
+        ]
+        is_open = self._old.columns is not None and not new.hides and not new.reveal
+        return unmasked + [NEW_COLUMNS] * is_open
 
     def _names(self, columns: Collection[str]) -> set[str]:
         return {normalize_case(self._table.source, name) for name in columns}

@@ -6,7 +6,7 @@ An edit never publishes a change twice, so earlier messages stay as they are.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
@@ -15,9 +15,9 @@ import msgspec
 
 from aegis_cluster.basics.names import bounded_name
 from aegis_cluster.cdc.control_topic import load, store
-from aegis_cluster.cdc.edits.connector import feed_if_any
 from aegis_cluster.cdc.edits.groups import MemberLabel, has_rival, living_member
 from aegis_cluster.cdc.edits.selections import as_json
+from aegis_cluster.cdc.feed_log import feed_if_any
 from aegis_cluster.client.connection.coordinators import list_groups
 from aegis_cluster.client.plans import Definition, PartPlan, Planner, changed_settings
 from aegis_cluster.errors import ConfigError, Forbidden, GroupNotFound
@@ -98,12 +98,16 @@ class PublisherPlanner(Planner):
                 )
         return ()
 
-    async def begin(self, engine: StreamingEngine) -> None:
+    async def begin(
+        self, engine: StreamingEngine, on_first_start: Callable[[], Awaitable[None]]
+    ) -> None:
         """Store the settings. Raises `ConfigError` if the start is rejected."""
         await self.refuse_rivals(engine)
         plan = await self._decide(engine)
         if plan.refusals:
             raise ConfigError(" ".join(plan.refusals), key="table")
+        if plan.is_new and plan.reread is not None:  # the feed exists
+            await on_first_start()
         for text in plan.warnings:
             log.warning("%s", text)
         record = StoredPublisher(self._settings)

@@ -32,6 +32,7 @@ class Selection(msgspec.Struct, frozen=True):
     where: str | None = None
     snapshot: bool = True
     revision: int = 0
+    reveal: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, config: CDCConfig) -> Selection:
@@ -46,6 +47,7 @@ class Selection(msgspec.Struct, frozen=True):
             None if config.where is None else _fingerprint(config.where),
             bool(config.snapshot),
             config.revision,
+            tuple(sorted({*config.reveal})),
         )
 
     def renewed(self, config: CDCConfig) -> Selection:
@@ -92,6 +94,14 @@ class Selection(msgspec.Struct, frozen=True):
     def has_edited_where(self, old: Selection) -> bool:
         return _is_edited(old.where, self.where)
 
+    @property
+    def masked(self) -> list[str]:
+        return [*self.masks, *self.mask_functions]
+
+    @property
+    def hides(self) -> bool:
+        return bool(self.masked or self.columns)
+
     def is_masked(self, column: str) -> bool:
         return column in self.masks or column in self.mask_functions
 
@@ -105,6 +115,7 @@ class Selection(msgspec.Struct, frozen=True):
             "include_old_values": self.include_old_values,
             "columns": self.columns,
             **{f"the mask of {name}": mask for name, mask in masks.items()},
+            "reveal": self.reveal or None,
             "where": self.where and "a function",
             "snapshot": self.snapshot,
             "revision": self.revision,

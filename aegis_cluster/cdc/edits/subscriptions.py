@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import zlib
 from base64 import b85decode, b85encode
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from aegis_cluster.cdc.control_topic import load, newest, sent_at, store
-from aegis_cluster.cdc.edits.connector import feed_if_any
 from aegis_cluster.cdc.edits.groups import MemberLabel, has_rival, living_member, members_of
 from aegis_cluster.cdc.edits.selections import Selection, as_json, from_json, listed, lower_revision
+from aegis_cluster.cdc.feed_log import feed_if_any
 from aegis_cluster.cdc.names import covers, is_table
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.message import Offset, now_ms
@@ -250,7 +250,7 @@ class SubscriptionPlanner(Planner):
         if rewind != wanted:
             lost = (
                 f"Retention has removed earlier changes of {listed(names)} from the feed"
-                f" {self._feed}. For the present rows, run `aegis cdc snapshot` for each table."
+                f" {self._feed}. It can get only their present rows, from a snapshot."
             )
             plan = replace(plan, losses=(lost,))
         reread = sum(max(0, now[number] - at) for number, at in rewind.items())
@@ -270,12 +270,23 @@ class SubscriptionPlanner(Planner):
 
     # ---- the start
 
-    async def before_joining(self, engine: StreamingEngine) -> None:
-        """Carry out the plan. Raises `ConfigError` if that rejects the start."""
+    async def before_joining(
+        self, engine: StreamingEngine, on_beginning: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Carry out the plan. Raises `ConfigError` if that rejects the start.
+
+        on_beginning: called if it reads some table from its `start`.
+        """
         await self._refuse_rivals(engine)
         plan, stored, record = await self._start(engine)
         if plan.refusals:
             raise ConfigError(" ".join(plan.refusals), key="on_edit")
+        if (
+            plan.losses
+            or (record is not None and record.rewind)
+            or not await self._positions(engine)
+        ):
+            await on_beginning()
         if record is not None and record.rewind:
             await self._refuse_members(engine)
             if self._takes_notes:

@@ -31,6 +31,7 @@ from aegis_cluster.cdc.envelope import change_from
 from aegis_cluster.cdc.events import Delete, Insert, Position, Truncate, Update
 from aegis_cluster.cdc.feed_follower import FeedFollower
 from aegis_cluster.cdc.mirror import offsets
+from aegis_cluster.cdc.mirror.columns import KEEPS_PARTITION, MirroredColumns
 from aegis_cluster.cdc.mirror.owners import (
     FOREIGN_PARTITION,
     GUARDED_PARTITION,
@@ -41,8 +42,8 @@ from aegis_cluster.cdc.mirror.owners import (
     other_owner,
     schema_number,
 )
-from aegis_cluster.cdc.mirror.plan import MirrorPlanner, lacking_rows, resumption, stored_offsets
-from aegis_cluster.cdc.names import is_table, quoted
+from aegis_cluster.cdc.mirror.plan import MirrorPlanner, resumption, stored_offsets
+from aegis_cluster.cdc.names import captured_in, is_table, quoted
 from aegis_cluster.cdc.source_order import SourceOrder
 from aegis_cluster.cdc.sqlite.schema import ROWID_NAMES
 from aegis_cluster.cdc.targets.postgres import PostgresTarget
@@ -50,6 +51,7 @@ from aegis_cluster.cdc.targets.rows import RowWriter, is_conflict
 from aegis_cluster.cdc.targets.sqlite import SQLiteTarget
 from aegis_cluster.cdc.targets.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.values import UNCHANGED
+from aegis_cluster.cdc.whole_tables import LOOK_S, WholeTables
 from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
@@ -65,6 +67,7 @@ from aegis_cluster.errors import (
     SourceUnavailable,
 )
 from aegis_cluster.ids import TopicPartition
+from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.schemas.key_changes import is_key_change
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.messages.reports import ConsumerIdentity
@@ -75,6 +78,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.plans import Planner
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.schemas.catalog import Catalog
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.reports import Report
 
@@ -111,7 +115,7 @@ class Mirror(FeedFollower):
     tables: names or patterns. The target stores the progress for each of them.
     skip: ids and patterns of rejected changes to continue without.
     check_tables: warns of tables that are not captured, and returns whether it could check.
-    on_error, dead_letter, accept_loss: see `CDCEngine.apply_to`.
+    on_error, dead_letter, accept_loss, keep_columns: see `CDCEngine.apply_to`.
     siblings: the other mirrors of the feed in this program.
     """
 
@@ -127,10 +131,15 @@ class Mirror(FeedFollower):
         on_error: str = "stop",
         dead_letter: str | None = None,
         accept_loss: bool = False,
+        keep_columns: bool = False,
         siblings: Iterable[Mirror] = (),
     ) -> None:
         super().__init__(engine, feed)
         self._accepts_loss = accept_loss
+        self._keeps_columns = keep_columns
+        self._columns = MirroredColumns(target, feed, keeps=keep_columns)
+        self._awaited: WholeTables | None = None
+        """The tables whose snapshots it has requested."""
         self._siblings = siblings
         self._on_error = on_error
         self._dead_topic = dead_letter or f"{feed}.dead"
@@ -191,17 +200,24 @@ class Mirror(FeedFollower):
     async def caught_up(self) -> None:
         """Wait until all current changes of the feed are applied. Raises the errors of
         `stopped`."""
+        while self._awaited is not None and not await self._awaited.have_arrived():
+            await self._check_running()
+            await asyncio.sleep(LOOK_S)
         ends = await self._engine.offsets(self._feed)
         while (
             any(self._next.get(n, 0) < end.high_watermark for n, end in ends.items())
             or await self._may_lack_changes()
         ):
-            if self._running is None or self._running.done():
-                await self.stopped()
-                raise Misuse("This mirror has ended.")
+            running = await self._check_running()
             self._moved.clear()
             async with background_tasks(self._moved.wait()) as (moved,):
-                await asyncio.wait([moved, self._running], return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait([moved, running], return_when=asyncio.FIRST_COMPLETED)
+
+    async def _check_running(self) -> asyncio.Task[Any]:
+        if self._running is None or self._running.done():
+            await self.stopped()
+            raise Misuse("This mirror has ended.")
+        return self._running
 
     async def _may_lack_changes(self) -> bool:
         try:
@@ -234,8 +250,10 @@ class Mirror(FeedFollower):
         if self._check_tables is not None and await self._check_tables():
             self._check_tables = None
         have = await self._do(self._opened)
-        starts = {name: await self._checked(info, have, name) for name in self._tables}
+        starts = await self._starts(info, have)
         await self._do(partial(self._note_start, starts, offsets.identities(cluster, info)))
+        if found := await CatalogReader(cluster, self._feed).read(self._engine.deadline(None)):
+            await self._do(partial(self._adopt_columns, found.catalog))
         numbers = range(len(info.partitions))
         self._start = Checkpoint({n: min(at.points[n] for at in starts.values()) for n in numbers})
         self._next = self._start.offsets
@@ -248,22 +266,34 @@ class Mirror(FeedFollower):
 
     def _opened(self) -> offsets.Rows:
         self._written.clear()
+        self._columns.forget()
         self._target.open()
         with self._target.transaction(self._feed):
             return self._have()
 
-    async def _checked(self, info: TopicInfo, have: offsets.Rows, name: str) -> Checkpoint:
-        """Return where one of `tables` continues in each partition."""
-        start, new, lacks_rows = await resumption(self._engine, info, have, name)
-        if lacks_rows:
-            if any(self._stored.get((name, number)) for number in new):
+    async def _starts(self, info: TopicInfo, have: offsets.Rows) -> dict[str, Checkpoint]:
+        """Return where each of `tables` continues. A new one gets the rows that have expired."""
+        found = {name: await resumption(self._engine, info, have, name) for name in self._tables}
+        if lacking := [name for name, at in found.items() if at.lacks_rows]:
+            if any(self._stored.get((name, n)) for name in lacking for n in found[name].new):
                 raise SourceError(
                     f"The target has lost changes that retention has removed from the feed"
-                    f" {self._feed}. Start the mirror again, and run `aegis cdc snapshot` for each"
-                    " table."
+                    f" {self._feed}. Start the mirror again, so that it asks for a snapshot."
                 )
-            log.warning("%s", lacking_rows(self._feed, name))
-        return start
+            self._awaited = WholeTables(self._engine, self._feed, lacking)
+            await self._awaited.request()
+        return {name: at.start for name, at in found.items()}
+
+    def _adopt_columns(self, catalog: Catalog) -> None:
+        with self._target.transaction(self._feed):
+            have = self._have()
+            self._columns.adopt(
+                {
+                    table.name: [column.name for column in table.columns]
+                    for source, table in captured_in(catalog).items()
+                    if have.get((table.name, OWNER_PARTITION)) == schema_number(source)
+                }
+            )
 
     def _note_start(self, starts: Mapping[str, Checkpoint], identities: Mapping[int, int]) -> None:
         """Store the offsets of empty partitions too, or changes could expire there unnoticed."""
@@ -274,6 +304,9 @@ class Mirror(FeedFollower):
             for name, start in starts.items():
                 if (name, 0) not in have:
                     self._target.move_offset(self._key(name), GUARDED_PARTITION, 1)
+                if have.get((name, KEEPS_PARTITION), 0) != self._keeps_columns:
+                    keeps = int(self._keeps_columns)
+                    self._target.move_offset(self._key(name), KEEPS_PARTITION, keeps)
                 self._move_on(name, start, have)
 
     def _move_on(self, name: str, checkpoint: Checkpoint, have: offsets.Rows) -> None:
@@ -295,7 +328,7 @@ class Mirror(FeedFollower):
         have = self._have()
         if any(have.get(place, 0) < offset for place, offset in self._stored.items()):
             text = f"The target of feed {self._feed} has lost commits, which are applied again."
-            log.warning("%s", text)
+            log.info("%s", text)
             raise SourceUnavailable(text)
         return have
 
@@ -382,6 +415,7 @@ class Mirror(FeedFollower):
             await self._do(partial(self._apply, messages, **options))
         except SourceError as error:
             self._written.clear()  # the target has rolled back
+            self._columns.forget()
             if options or not is_conflict(error):
                 return error
             return await self._refusal(messages, in_any_order=True)
@@ -406,7 +440,7 @@ class Mirror(FeedFollower):
             return
         record = next((last for last in reversed(messages) if last.payload is not None), None)
         change = None if record is None else change_from(record)
-        if record is None or change is None or refusal.details.get("needs") == "accept_loss":
+        if record is None or change is None or "needs" in refusal.details:
             raise refusal
         why = str(refusal)
         row = getattr(change, "new_row", {})
@@ -572,6 +606,8 @@ class Mirror(FeedFollower):
         row = change.new_row if isinstance(change, (Insert, Update)) else {}
         old = change.old_row or {} if isinstance(change, (Update, Delete)) else {}
         target.prepare(table, [*(row or old)], [*key])
+        if row:
+            self._columns.follow(table, row.keys() | key, is_snapshot=change.is_snapshot)
         row = self._writable(table, row)
         if not key:
             if isinstance(change, (Update, Delete)):

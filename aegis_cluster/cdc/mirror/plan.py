@@ -8,12 +8,13 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import closing
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from aegis_cluster.cdc.edits.connector import feed_if_any
 from aegis_cluster.cdc.edits.selections import as_json, from_json, listed
+from aegis_cluster.cdc.feed_log import feed_if_any
 from aegis_cluster.cdc.mirror import offsets
 from aegis_cluster.cdc.names import covers
 from aegis_cluster.cdc.targets.sqlite import SQLiteTarget
@@ -33,8 +34,7 @@ if TYPE_CHECKING:
 KIND: Final = "mirror"
 _START_AGAIN: Final = (
     "The target is unchanged; copy what only it has. To start again, empty its tables, also"
-    f" {OFFSETS}, or run `aegis cdc remove-mirror` with --drop-tables. If retention has shortened"
-    " the feed, then run `aegis cdc snapshot` for each table."
+    f" {OFFSETS}, or run `aegis cdc remove-mirror` with --drop-tables."
 )
 
 
@@ -72,13 +72,6 @@ async def resumption(
         )
     start = status.require(_START_AGAIN)
     return Resumption(start, frozenset(new), await has_lost_records(cluster, info, new, deadline))
-
-
-def lacking_rows(feed: str, name: str) -> str:
-    return (
-        f"Retention has shortened the feed {feed}, so the mirror of {name} may lack older rows. Run"
-        " `aegis cdc snapshot` for each table."
-    )
 
 
 def stored_offsets(target: Target, feed: str) -> dict[tuple[str, int], int]:
@@ -135,7 +128,8 @@ class MirrorPlanner(Planner):
             starts = {name: await resumption(engine, info, have, name) for name in self._tables}
         except (SourceError, SourceUnavailable, OffsetOutOfRange) as error:
             return PartPlan(KIND, self.name, refusals=(str(error),))
-        losses = tuple(lacking_rows(self._feed, n) for n, at in starts.items() if at.lacks_rows)
+        lacking = [name for name, at in starts.items() if at.lacks_rows]
+        asks = (f"ask for snapshots of {listed(lacking)}",) * bool(lacking)
         bounds = await engine.offsets(self._feed)
         reread = 0
         for number, end in bounds.items():
@@ -143,8 +137,9 @@ class MirrorPlanner(Planner):
             first = min(at.start.offsets.get(number, 0) for at in starts.values())
             reread += max(0, max(had, default=end.high_watermark) - first)
         if not have:
-            return PartPlan(KIND, self.name, is_new=True, reread=reread, losses=losses)
-        return self._plan_after(self._names_in_use(have), reread=reread, losses=losses)
+            return PartPlan(KIND, self.name, is_new=True, reread=reread, actions=asks)
+        plan = self._plan_after(self._names_in_use(have), reread=reread)
+        return replace(plan, actions=(*plan.actions, *asks))
 
     def _names_in_use(self, have: offsets.Rows) -> list[str]:
         """Names that earlier versions have had stay in the target, but fall behind."""

@@ -631,5 +631,5 @@ def _resume_tables(scope: Scope, schema: Schema, database: str, progress: Captur
     # Release 0.1 or 0.2 has stored this progress, and has captured some tables wrongly.
     if progress.is_old:
         for name, why in wrong_tables(database, schema).items():
-            log.warning("The table %s is read again once: %s.", name, why)
+            log.info("The table %s is read again once: %s.", name, why)
             rebuilt.append(name)

@@ -304,15 +304,13 @@ class Schema:
             self._read_again(name, new, changed)
         else:
             return
-        log.warning("The table %s is read again: it differs from what the log has shown.", name)
+        log.info("The table %s is read again: it differs from what the log has shown.", name)
 
     def _compare_with_notes(self) -> None:
         self.pending.rebuilt += self.scope.wanted({*self._notes.skipped} ^ {*self._skipped()})
         self.pending.rebuilt += sorted(self._fed - self.captured.keys())  # dropped without the log
         if self._notes.catalogue:
-            log.warning(
-                "All tables are read again: the catalog differs from what the log has shown."
-            )
+            log.info("All tables are read again: the catalog differs from what the log has shown.")
             self.pending.read += self.captured
 
     def _read_again(self, name: str, table: TableDefinition, columns: Iterable[str]) -> None:

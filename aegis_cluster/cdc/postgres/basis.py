@@ -113,13 +113,14 @@ class CapturedTable(NamedTuple):
     def still_fits(self, have: TableVersion) -> bool:
         """Whether the feed's rows, which match an older basis, are still right.
 
-        The stream does not show that a column was renamed, or added with a value. A new column may
-        also have the name of a dropped one, whose values the feed still has.
+        The stream does not show that a column was dropped, renamed, or added with a value. A new
+        column may also have the name of a dropped one, whose values the feed still has.
         """
         known = len(have.columns)
         now = self.basis.columns
         past = have.past
-        return not (have.is_void(self.basis) or have.is_unsure) and not any(
+        has_lost_column = not {*have.named} <= {*self.basis.named}
+        return not (have.is_void(self.basis) or have.is_unsure or has_lost_column) and not any(
             name not in (None, have.columns[index])
             if index < known
             else name in self.filled or name in past or (name and None in now[known:index])

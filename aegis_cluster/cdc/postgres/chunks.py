@@ -151,7 +151,7 @@ class Snapshots:
         torn.clear()
         for name in names:
             progress.asked.append(RequestedTable(*name, READ, number=progress.number + 1))
-            log.warning(
+            log.info(
                 "Table %s.%s is read again: a row has changed its key, and its large values were"
                 " not sent. REPLICA IDENTITY FULL avoids that.",
                 *name,
@@ -254,7 +254,7 @@ class Snapshots:
                     self._output.batches.append(first)
                     self._whole = whole
         except Altered:  # the next comparison of the tables finds the reason
-            log.warning(
+            log.info(
                 "Table %s.%s of %s has changed while it was read.",
                 *name,
                 self._system_catalog.database,

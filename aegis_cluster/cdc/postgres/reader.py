@@ -237,27 +237,26 @@ class PostgresReader:
         output.mark()  # the slot is created once the feed has this mark
 
     def _has_passed_feed(self, points: Sequence[PartitionResumeState], confirmed: int) -> bool:
-        """Whether the slot has given up changes that the feed has lost. Raises `SourceError` then,
+        """Whether the slot has given up changes that the feed lacks. Raises `SourceError` then,
         unless all rows may be read again."""
         passed = behind(points, confirmed)
-        cause = "was restored or recovered"
-        has_passed = any(point.may_have_lost for point in passed)
+        has_passed = bool(passed)
+        may_have_lost = any(point.may_have_lost for point in passed)
+        cause = "was restored or recovered" if may_have_lost else ""
         if all(point.is_restored for point in points):  # which may be that of any release
             is_far = confirmed - self._output.position[0] >= TWO_COMMITS_BYTES
             # Also count partitions that a release up to 0.3 has written (`is_inherited`).
             marked = [point._replace(is_inherited=False) for point in points]
             has_passed = is_far and bool(behind(marked, confirmed))
             cause = "is from a backup"
-        elif passed and not has_passed:
-            log.warning(
-                "Another client has moved the slot %s, so its feed may lack changes. Run `aegis"
-                " cdc verify --repair`.", self._slot,
-            )  # fmt: skip
         if has_passed and not self._options.again_if_lost:
-            raise SourceError(
-                f"The feed {cause}, and the slot {self._slot} has advanced since, or another client"
-                f" has moved it. So changes may be missing. {RESNAPSHOT_ADVICE}"
-            )
+            why = f"Another client has moved the slot {self._slot}"
+            if cause:
+                why = (
+                    f"The feed {cause}, and the slot {self._slot} has advanced since, or another"
+                    " client has moved it"
+                )
+            raise SourceError(f"{why}. So changes may be missing. {RESNAPSHOT_ADVICE}")
         return has_passed
 
     def _check_server(self) -> None:

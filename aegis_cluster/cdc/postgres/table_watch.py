@@ -100,7 +100,11 @@ class TableWatch:
         self._check_publication()
         catalog = system_catalog.catalog()
         if catalog != self._reported_schema or system_catalog.all_tables != known:
-            self._on_tables(system_catalog.since(known, catalog))
+            try:
+                self._on_tables(system_catalog.since(known, catalog))
+            except SourceError:
+                self._publication.repair()  # a stopped connector must not block the application
+                raise
         has_some = any(
             table.parents or table.is_partitioned or any(column.members for column in table.columns)
             for table in catalog.tables
@@ -231,7 +235,7 @@ class TableWatch:
         if len(asked) >= QUEUED_MAX:
             return False
         if table is None:
-            log.warning("Table %s.%s of %s was dropped.", *name, system_catalog.database)
+            log.info("Table %s.%s of %s was dropped.", *name, system_catalog.database)
             del self.basis[name]
             self._output.ask_for(RequestedTable(*name, FORGET))
             return True
@@ -240,7 +244,7 @@ class TableWatch:
         if gap:
             is_void = is_void or gap.is_void
             text = "Table %s.%s of %s %s, so its rows are read again."
-            log.warning(text, *name, system_catalog.database, gap.reason)
+            log.info(text, *name, system_catalog.database, gap.reason)
         else:
             log.info("Table %s.%s of %s is new or was altered.", *name, system_catalog.database)
         self._output.ask_for(RequestedTable(*name, EMPTY if is_void else READ))

@@ -130,7 +130,7 @@ class Triggers:
         self._file.run(f"DELETE FROM {SNAPSHOTS} WHERE name = ?", name)
         self._create((), triggers_on(self._file.connection, name))
         if self._file.is_wanted(name):
-            log.warning("Table %s of %s was dropped.", name, self._file.name)
+            log.info("Table %s of %s was dropped.", name, self._file.name)
             self._file.note(schema, GONE)
         else:
             self._file.set_state(_LEFT_OUT + without_case(name), 1)
@@ -200,12 +200,10 @@ class Triggers:
                 self._file.schemas[known] = table
                 self._create(wanted.values(), present)
                 return
-            log.warning(
-                "Table %s of %s was altered; its rows are read again.", name, self._file.name
-            )
+            log.info("Table %s of %s was altered; its rows are read again.", name, self._file.name)
         elif not table.key:
             text = "Table %s of %s has no primary key, so it is read again after each VACUUM."
-            log.warning(text, name, self._file.name)
+            log.info(text, name, self._file.name)
         schema = self._file.new_schema(table)
         expected_sql = trigger_sql(table, schema)
         # Deletes may have been missed if a trigger was missing, or if another one fired first. If

@@ -376,11 +376,15 @@ class PostgresTarget(HasAddress, Target):
 
     def row(self, table: str, where: str, values: Sequence[Any]) -> dict[str, Any]:
         """See `Target`."""
-        names = [name for (name,) in self.ask(_WRITABLE, self.named(table))]
+        names = self.writable_columns(table)
         self.types_of(table, is_fresh=not self.types_of(table).keys() >= {*names})
         listed = ", ".join(f"{quoted(name)}::text" for name in names)
         rows = self.ask(f"SELECT {listed} FROM {self.named(table)} WHERE {where}", *values)
         return dict(zip(names, rows[0], strict=True)) if rows else {}
+
+    def writable_columns(self, table: str) -> list[str]:
+        """See `Target`."""
+        return [name for (name,) in self.ask(_WRITABLE, self.named(table))]
 
     def is_referenced(self, table: str) -> bool:
         """See `Target`."""

@@ -6,6 +6,7 @@ import contextlib
 import json
 import math
 import os
+import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import date, datetime, time
 from decimal import Decimal
@@ -79,6 +80,8 @@ class SQLiteTarget(HasAddress, Target):
         self._known.clear()
         with self._database.translating_errors():
             self._database.open()
+            # Or a value that a mask replaces would stay in the file's free space.
+            self._connection.execute("PRAGMA secure_delete = ON")
             self._create_offsets()
 
     def open_to_read(self) -> None:
@@ -149,7 +152,7 @@ class SQLiteTarget(HasAddress, Target):
 
     def row(self, table: str, where: str, values: Sequence[Any]) -> dict[str, Any]:
         """See `Target`."""
-        names = [column.name for column in self._columns(table)]
+        names = self.writable_columns(table)
         listed = ", ".join(map(quoted, names))
         rows = self.ask(f"SELECT {listed} FROM {quoted(table)} WHERE {where}", *values)
         return dict(zip(names, rows[0], strict=True)) if rows else {}
@@ -196,6 +199,28 @@ class SQLiteTarget(HasAddress, Target):
     def drop_column(self, table: str, column: str) -> None:
         self._known.pop(table, None)
         self._connection.execute(f"ALTER TABLE {quoted(table)} DROP COLUMN {quoted(column)}")
+
+    def writable_columns(self, table: str) -> list[str]:
+        """See `Target`."""
+        return [column.name for column in self._columns(table)]
+
+    def untyped_columns(self, table: str) -> list[str]:
+        """Return the columns that a mirror may have added to a table that it has created."""
+        columns = self._columns(table) if self.has_created(table) else []
+        return [column.name for column in columns if not column.kind]
+
+    def drop_own_column(self, table: str, column: str) -> bool:
+        """Drop one of `untyped_columns`. Returns False if it is none, or if an index, a view or a
+        trigger needs it."""
+        if column not in self.untyped_columns(table):
+            return False
+        try:
+            self.drop_column(table, column)
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
+                raise
+            return False
+        return True
 
     def has_created(self, table: str) -> bool:
         """Whether a mirror or a sink has created a table. Releases up to 0.5 do not say so."""

@@ -107,6 +107,10 @@ class Target(Protocol):
         """Return the columns of a prepared table that the database computes."""
         return frozenset()
 
+    def writable_columns(self, table: str) -> list[str]:
+        """Return the columns of a table that the database does not compute."""
+        return []
+
     def named(self, table: str) -> str:
         """Return a table's name in SQL."""
         return quoted(table)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from aegis_cluster.cdc.feed_follower import POLL_TIMEOUT_S
+from aegis_cluster.cdc.hidden_columns import StoredColumns, load_columns
 from aegis_cluster.cdc.source import SourceBatch
 from aegis_cluster.cdc.verify import spill
 from aegis_cluster.cdc.verify.checkpoints import VerifyCheckpoint, feed_ends
@@ -29,6 +30,8 @@ from aegis_cluster.cdc.verify.probe import (
     chunk_rows,
 )
 from aegis_cluster.cdc.verify.report import (
+    DIFFERS,
+    UNKNOWN,
     TableComparison,
     VerifyProgress,
 )
@@ -38,6 +41,7 @@ from aegis_cluster.client.message import Offset
 from aegis_cluster.client.read.subscribe_config import SubscribeConfig
 from aegis_cluster.client.user_functions import call, discard_result
 from aegis_cluster.host import system
+from aegis_cluster.schemas.feed_catalog import CatalogReader
 
 if TYPE_CHECKING:
     from aegis_cluster.cdc.column_filter import ColumnFilter
@@ -49,6 +53,7 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.verify.requests import ConnectorLink
     from aegis_cluster.cdc.verify.spill import ComparedTable
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.schemas.catalog import Catalog
 
 POLL_RECORDS: Final = 1_000
 READ_AHEAD_BYTES: Final = 2 << 20
@@ -296,6 +301,31 @@ class Comparison:
                 judge(result, suspects, self.config.keys_max, doubt, unsure)
                 needs_more = needs_more or bool(unsure and result.unsettled)
         return needs_more and doubt is None
+
+    async def stored_columns(self) -> StoredColumns:
+        info = await self._engine.cluster.topic(self.feed, self._engine.deadline(None))
+        return await load_columns(self._engine, info)
+
+    async def catalog(self) -> Catalog | None:
+        reader = CatalogReader(self._engine.cluster, self.feed)
+        found = await reader.read(self._engine.deadline(None))
+        return None if found is None else found.catalog
+
+    async def find_leftovers(
+        self, tables: Sequence[ComparedTable], results: Mapping[int, list[TableComparison]]
+    ) -> None:
+        """Change the results of mirrors that have values in columns which the feed has lost."""
+        for table in tables:
+            for result in results[table.number]:
+                copy = self.copy_of(result)
+                if not isinstance(copy, MirrorRows) or result.verdict == UNKNOWN:
+                    continue
+                if columns := await self.worker.run(copy.leftovers, table):
+                    result.verdict = DIFFERS
+                    result.reason = (
+                        f"It has values in {', '.join(columns)}, which the feed no longer has. Drop"
+                        " that there, or give the mirror keep_columns."
+                    )
 
     def copy_of(self, result: TableComparison) -> FeedRows | MirrorRows:
         """Return the rows of the copy that a result is about."""

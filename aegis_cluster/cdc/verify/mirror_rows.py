@@ -17,7 +17,9 @@ import msgpack
 
 from aegis_cluster.cdc.envelope import encode_row_key, event_from
 from aegis_cluster.cdc.events import before_and_after
+from aegis_cluster.cdc.mirror.columns import KEEPS_PARTITION, MirroredColumns
 from aegis_cluster.cdc.mirror.owners import other_owner
+from aegis_cluster.cdc.mirror.plan import stored_offsets
 from aegis_cluster.cdc.names import is_table, quoted
 from aegis_cluster.cdc.values import JsonText
 from aegis_cluster.cdc.verify.report import CHANGED, EXTRA, FEED, MISSING
@@ -198,6 +200,18 @@ class MirrorRows:
                 yield DifferingRow(
                     MISSING if live else EXTRA, shown, (), record_key, rows=more or less
                 )
+
+    def leftovers(self, table: ComparedTable) -> list[str]:
+        """Return the columns that the feed has lost, and in which the mirror still has values."""
+        source = table.definition.source
+        with self.target.reading():
+            keeps = any(
+                number == KEEPS_PARTITION and is_on and is_table(source, [name])
+                for (name, number), is_on in stored_offsets(self.target, self._feed).items()
+            )
+            if keeps or other_owner(self.target, self._feed, source) is not None:
+                return []
+            return MirroredColumns(self.target, self._feed).leftovers(source.table, _names(table))
 
     def has_extra(self, table: ComparedTable) -> bool:
         """Whether there are rows that only the mirror has."""

@@ -114,10 +114,10 @@ class InspectorThread:
 
     async def aclose(self) -> None:
         """Close what the thread has opened, even if this call is cancelled."""
-        ending = self._thread.submit(self.opened.close)
+        ending = asyncio.get_running_loop().run_in_executor(self._thread, self.opened.close)
         self._thread.shutdown(wait=False)
         with contextlib.suppress(Exception):  # the server may be gone
-            await asyncio.shield(asyncio.wrap_future(ending))
+            await asyncio.shield(ending)
 
 
 _END: Final[Any] = object()

@@ -81,7 +81,7 @@ class VerifyReport:
     """The result of a verification.
 
     tables: one for each table and each copy of it.
-    warnings: the connector's, such as about tables that it cannot capture, which are not compared.
+    warnings: the connector's, such as about changes that it cannot see.
     """
 
     feed: str

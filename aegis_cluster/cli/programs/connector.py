@@ -94,6 +94,7 @@ def _followers(
             on_error=mirror.on_error,
             dead_letter=mirror.dead_letter,
             accept_loss=mirror.accept_loss,
+            keep_columns=mirror.keep_columns,
         )
         yield f"the mirror in {mirror.name}", apply
     for outbox in config.outboxes:

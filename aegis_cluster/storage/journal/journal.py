@@ -353,6 +353,13 @@ class Journal:
         self.free_bytes = self._sizes[generation % 2]
         self.used = 0
 
+    def wipe(self) -> None:
+        """Overwrite the rounds of earlier generations in the file of a new one, without a sync."""
+        invariant(not self.used, "a file is wiped before its first round")
+        size = len(read_journal(self.file))
+        for position in range(0, size, _CHUNK_BYTES):
+            self.file.pwrite(bytes(min(_CHUNK_BYTES, size - position)), position)
+
     def write(self, builder: RoundBuilder, *, synced_up_to: int) -> int:
         """Write one round without a sync. Returns its number."""
         number = self.last_round + 1

@@ -48,6 +48,7 @@ from aegis_cluster.wire.frame import (
     FrameKind,
     check_frame,
     decode_header,
+    is_seal,
 )
 from aegis_cluster.wire.gap import first_index, gap_after
 
@@ -687,7 +688,7 @@ class PartitionLog:
             if (
                 position + meta.size > bytes_max
                 or rolls
-                or (meta.kind is not DATA and _starts_within(segment, meta, frame))
+                or (meta.kind is not DATA and _ends_segment(segment, meta, frame))
             ) and position > HEADER_BYTES:
                 rolls = False
                 self._write_run(segment, run, position)
@@ -813,6 +814,11 @@ class PartitionLog:
             self.begin = self.segments[0].header.before
             self._marks.start_at(self.first_index)
         return self.first_index
+
+    @property
+    def has_dropped_files(self) -> bool:
+        """Whether files of dropped or joined segments still wait for their deletion."""
+        return any(not segment.removed for segment in self._doomed)
 
     # Compaction
 
@@ -955,12 +961,14 @@ def _base_offset(segment: Segment) -> RecordOffset:
     return segment.header.before.offset
 
 
-def _starts_within(segment: Segment, meta: FrameMeta, frame: bytes) -> bool:
-    """Whether this is a LOG_START frame that makes records in this segment obsolete.
+def _ends_segment(segment: Segment, meta: FrameMeta, frame: bytes) -> bool:
+    """Whether this is a seal, or a LOG_START frame that makes records in this segment obsolete.
 
     Only whole segments are dropped, so the segment then ends here.
     """
-    return meta.kind is FrameKind.LOG_START and read_log_start(frame) > segment.header.before.offset
+    if meta.kind is FrameKind.LOG_START:
+        return read_log_start(frame) > segment.header.before.offset
+    return is_seal(frame)
 
 
 def _is_match(meta: FrameMeta, time_ms: int, start: RecordOffset) -> bool:

@@ -21,6 +21,7 @@ from aegis_cluster.storage.journal.checkpoint import (
     pack_log,
     write_changed_pages,
 )
+from aegis_cluster.storage.journal.journal import JOURNAL_NAMES
 from aegis_cluster.storage.journal.tickets import JournalCheckpoint
 from aegis_cluster.storage.recovery.shard import finish_removal
 
@@ -51,6 +52,10 @@ class Checkpoints:
     _interval_ms: int
     is_urgent: bool = False
     """Whether changes get their checkpoint without waiting for the interval."""
+    wipes: int = 0
+    """The number of times that a journal file was overwritten with zeros, durably."""
+    _wipes_wanted: int = 0
+    _is_wiping: bool = False
     _slots: CheckpointSlots | None = None
     _layout: tuple[int, int] = (0, 0)
     """The number of this shard, and the number of shards."""
@@ -78,6 +83,12 @@ class Checkpoints:
     def close(self) -> None:
         self._slots = None
 
+    def wipe_journal(self) -> int:
+        """Have the next checkpoints overwrite all rounds so far, whose frames otherwise stay until
+        their space is used again. Returns the value that `wipes` has once that is done."""
+        self._wipes_wanted = self.wipes + self._is_wiping + len(JOURNAL_NAMES)
+        return self._wipes_wanted
+
     def is_due(self, now_ms: int) -> bool:
         """Whether to begin a checkpoint, because the journal is half full or the last one is old.
 
@@ -93,7 +104,7 @@ class Checkpoints:
         # Held writes wait for a truncation to be durable, and are only in the journal.
         if self._current is not None or rounds.held:
             return False
-        if rounds.blocked or rounds.journal.is_half_full:
+        if rounds.blocked or rounds.journal.is_half_full or self.wipes < self._wipes_wanted:
             return True
         is_old = self.is_urgent or now_ms - self._ended_ms >= self._interval_ms
         return is_old and bool(logs.changed or rounds.claims or logs.removed)
@@ -108,6 +119,10 @@ class Checkpoints:
             journal = self._rounds.journal
             journal.start_generation(journal.generation + 1)
             self._current = self._capture()
+            self._is_wiping = self.wipes < self._wipes_wanted
+            if self._is_wiping:
+                journal.wipe()
+                self._current.files.append(journal.file)
         self._rounds.blocked = False
         return self._current
 
@@ -165,6 +180,8 @@ class Checkpoints:
         invariant(ticket is self._current and ticket.synced, "a checkpoint ends after its sync")
         self._current = None
         self._sequence = ticket.sequence
+        self.wipes += self._is_wiping
+        self._is_wiping = False
         self._ended_ms = self._clock_ms()
         logs = self._logs
         taken = self._taken

@@ -329,13 +329,15 @@ class ActiveTasks(dict[TopicPartition, Task]):
         return offset - task.shown[0] >= GATHERED_RECORDS_MIN and is_flowing and is_recent
 
     async def maintain_views(self, *, is_last: bool = False) -> None:
-        """Let the tasks that have committed everything save the databases of their views."""
+        """Let the tasks that have committed everything tidy and save their files."""
         for source, task in [*self.items()]:
             is_committed = source not in self.commit_cycle.changed and not task.state.changes
             if task.view_set and is_committed and not isinstance(task, BackfillTask):
                 await task.view_set.maintain(is_last=is_last)
                 if task.state.changes:
                     self.commit_cycle.add(task)
+            if is_committed and source in self.stores and not task.state.changes:
+                self.stores[source].rest(self.now_ms())
 
     @property
     def view_failures(self) -> dict[str, str]:

@@ -11,13 +11,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cdc import commands, control_topic
-from aegis_cluster.cdc.engine import running_connector
+from aegis_cluster.cdc.commands import request_rows, running_connector
 from aegis_cluster.cdc.snapshot_notes import RowsRequest, notes_in
 from aegis_cluster.client.read.continuity import has_lost_records
 from aegis_cluster.client.read.message_batch import Block
 from aegis_cluster.errors import Corruption, Forbidden, SourceError, TopicNotFound
 from aegis_cluster.schemas.feed_notes import NOTES, SnapshotNote
-from aegis_cluster.security.acl.feed_topics import how_to_allow
 from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.runtime.notices import WARN_EVERY_S
 from aegis_cluster.stream.tables.consistency import is_among
@@ -217,7 +216,7 @@ class FeedRows:
             )
         if self._now() >= self._ask_at:
             wishes = [RowsRequest(table, self._source.partition, offset) for table in tables]
-            if await self._send(wishes):
+            if await request_rows(self._engine, self._source.topic, wishes):
                 self._ask_at = self._now() + ASK_AGAIN_S
         if self._now() >= self._warn_at and self._fallback is None:
             self._warn_at = self._now() + WARN_EVERY_S
@@ -226,27 +225,6 @@ class FeedRows:
                 " lasts, check with `aegis cdc status` that the feed's connector runs.",
                 *(self._app, ", ".join(tables), self._source),
             )
-
-    async def _send(self, wishes: list[RowsRequest]) -> bool:
-        """Ask the connector for rows. Return False if no connector can hear of them yet."""
-        feed = self._source.topic
-        if (connector := running_connector(self._engine, feed)) is not None:
-            for wish in wishes:
-                connector.snapshots.wish(wish)
-        # An exclusive engine has an embedded node that no other process can open.
-        elif self._engine.is_exclusive:
-            return False
-        else:
-            try:
-                await commands.request_snapshots(self._engine, feed, wishes)
-            except Forbidden as error:
-                advice = how_to_allow(str(error.details.get("user", "")), feed, "read,write")
-                raise Forbidden(
-                    f"{self._app} needs a snapshot, since {self._reason}, and lacks the"
-                    f" permission to ask its connector. {advice}",
-                    **error.details,
-                ) from None
-        return True
 
 
 def _is_of(noted: str, table: str, full_name: str) -> bool:

@@ -31,6 +31,7 @@ _FOLDERS_MAX: Final = 1_000
 """The most workers of one application in one state_dir."""
 _THIS_RUN: Final = uuid.uuid4().hex
 """Stands for the start of a machine that has no id for it. No earlier file is trusted there."""
+_REST_MS: Final = 1_000
 _WRITE: Final = "INSERT OR REPLACE INTO state VALUES (?, ?)"
 _TOGETHER: Final = 2_000
 """The most rows of one statement. SQLite's limit for values may allow fewer (before 3.32: 999
@@ -103,6 +104,8 @@ class SqliteStore:
         self._committed_bytes = 0
         self._behind_bytes = behind_bytes
         self._in_transaction = False
+        self._resting = 0, 0
+        """The checkpoint that `rest` has last seen, and since when; 0 once the WAL is empty."""
         self.checkpoint = self.deletions_seen_ms = self.fingerprint = 0
         try:
             owners.make_folders(path.parent)
@@ -142,6 +145,7 @@ class SqliteStore:
                 "journal_mode = WAL",
                 "synchronous = OFF",
                 "locking_mode = EXCLUSIVE",
+                "secure_delete = ON",
                 f"cache_size = -{STREAM_STORE_BYTES_CACHED // 1024}",
             ):
                 self._database.execute(f"PRAGMA {pragma}")
@@ -327,6 +331,16 @@ class SqliteStore:
             self.deletions_seen_ms = known_ms
             self._note("known", known_ms)
         self._end()
+
+    def rest(self, now_ms: int) -> None:
+        """Once commits have paused, empty the WAL, where replaced values would stay."""
+        checkpoint, since_ms = self._resting
+        if checkpoint != self.checkpoint:
+            self._resting = self.checkpoint, now_ms
+        elif since_ms and now_ms - since_ms >= _REST_MS and not self._in_transaction:
+            self._catch_up()
+            self._reporting(self._database.execute, "PRAGMA wal_checkpoint(TRUNCATE)")
+            self._resting = checkpoint, 0
 
     def _end(self) -> None:
         if self._in_transaction:

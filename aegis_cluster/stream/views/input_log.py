@@ -116,6 +116,7 @@ class LogHeader(msgspec.Struct):
     deleted, deleted_at: the key and the position of the last change, if that is a deletion.
     senders: the source partitions whose changes up to a consistent point have only partly arrived.
     unsent: the sequence number of the first message that other tasks have yet to get.
+    has_hidden_values: its replaced changes may have values that the feed hides now.
     """
 
     end: LogPosition = LogPosition()
@@ -130,6 +131,7 @@ class LogHeader(msgspec.Struct):
     deleted_at: list[Any] | None = None
     senders: list[str] = []
     unsent: int | None = None
+    has_hidden_values: bool = False
 
 
 class InputLog:

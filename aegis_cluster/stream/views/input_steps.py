@@ -133,6 +133,11 @@ class LoggedStep(Step):
             return None
         return catalog, found[0]
 
+    @property
+    def _hides(self) -> bool:
+        described = self._described()
+        return described is not None and any(it.hides for it in described[0].parts(described[1]))
+
     def _key_columns(self) -> tuple[str, ...]:
         described = self._described()
         return described[0].key_of(described[1]) if described else ()
@@ -254,6 +259,8 @@ class LoggedTableStep(LoggedStep, CapturedStep):
             found = found.filter(pc.is_in(found["part"], pa.array(parts)))
         header = self.log.header
         header.parts = sorted({*header.parts, *parts})
+        if header.applied.sequence and self._hides and "r" in found["op"].unique().to_pylist():
+            header.has_hidden_values = True  # a snapshot may bring a new mask
         self.log.add(changes.with_origins(found, header.deleted, header.deleted_at))
         header.deleted, header.deleted_at = changes.deletion_at(found, len(found) - 1)
 

@@ -134,7 +134,10 @@ class ViewInputStep(LoggedStep):
         elif value == _END:
             header.senders = sorted({*header.senders} - {sender})
         else:
-            received = Page.decoded(value).changes().drop_columns("sequence")
+            page = Page.decoded(value)
+            received = page.changes().drop_columns("sequence")
+            if page.start == 0 and header.applied.sequence and self._hides:
+                header.has_hidden_values = True  # its sender begins again, as after a new mask
             self.log.add(changes.of_partition(received, sender))
 
     async def finish(self, mark: int) -> None:

@@ -86,6 +86,8 @@ class ViewSet:
         self._catalogs: object = None
         self._is_arranged = False
         self._is_saved = True
+        self._has_hidden_values = False
+        """Whether the file may have such values, in deleted rows or in its free space."""
         self._save_at_ms = 0
         self._maintained_at: dict[LoggedStep, int] = {}
         """The end of each log at its last compaction."""
@@ -193,7 +195,22 @@ class ViewSet:
             await self._advance(given, log.end)
             self.updated_ms = self._context.now_ms()
         log.header.applied = log.header.end
+        if log.header.has_hidden_values:
+            await self._drop_replaced(given)
         log.flush()
+
+    async def _drop_replaced(self, given: LoggedStep) -> None:
+        """Compact a whole log now, since the feed's erasure goes on after this commit."""
+        log = given.log
+        table = self._tables[given]
+        log.header.unswept = 0, log.end
+        while pages := log.chunk(*log.header.unswept):
+            log.compact(pages, await self.in_thread(table.live, pages[0].start, pages[-1].end))
+            self._context.state.weight += sum(len(page.data) for page in pages) // KIB
+            await self._context.spill()
+        log.header.unswept = None
+        log.header.has_hidden_values = False
+        self._has_hidden_values = True
 
     async def _replay(self) -> None:
         """Bring tables and plans to the point that the stored results have."""
@@ -319,6 +336,8 @@ class ViewSet:
             return
         now_ms = self._context.now_ms
         async with self.replacing_damage():
+            if self._has_hidden_values:
+                await self._replace_file(self._database)
             if not self._database.is_written:
                 await self.in_thread(self._database.write)
             is_due = is_last or now_ms() >= self._save_at_ms or self._database.needs_sorting
@@ -329,6 +348,13 @@ class ViewSet:
                 self._save_at_ms = now_ms() + max(SAVE_EVERY_MS, WORK_PER_SAVE * took_ms)
             for given in () if is_last else self._tables:
                 await self._compact(given)
+
+    async def _replace_file(self, database: ViewDatabase) -> None:
+        self.close()
+        database.destroy()
+        self._has_hidden_values = False
+        await self._arrange()
+        await self._replay()
 
     async def _save(self, database: ViewDatabase) -> None:
         positions = {table: given.log.header.applied for given, table in self._tables.items()}

@@ -170,6 +170,7 @@ RELAYED: Final = frozenset(
         Api.TRANSACTION_OWNER,
         Api.LATER_SHIP,  # appends a batch to another log, without duplicates
         Api.LATER_FULL,
+        Api.LOG_READERS,  # asks who has yet to read the records of an erasure
         Api.SUBSCRIPTION_HOLDS,  # asks which records queues keep from retention
         Api.QUOTA_BOOK,  # reserves bytes of a quota
         Api.AUDIT_RECORD,

@@ -88,6 +88,8 @@ def cases(log):
         case(Api.IMPORT_BATCHES, WRITE, need("alter", "topic", "t"), fields=[log], parts=data),
         case(Api.DESCRIBE_PRODUCERS, READ, fields=[log]),
         case(Api.FEED_READ, READ, fields=[log]),
+        case(Api.LOG_SEAL, WRITE, fields=[log]),
+        case(Api.LOG_ERASE, WRITE, fields=[log, 0, 0]),
         case(Api.FEED_FENCE, WRITE, fields=[log, 1, "writer"]),
         case(Api.FEED_APPEND, WRITE, fields=[log, 1, "writer", 1, 1, None]),
         case(Api.EVENT_APPEND, WRITE, ID, fields=[[[log, [], "x"]]], parts=data),

@@ -9,12 +9,13 @@ from contextlib import closing
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.cdc import CDCEngine, SQLiteSource, control_topic
+from aegis_cluster.cdc import CDCConfig, CDCEngine, SQLiteSource, control_topic
 from aegis_cluster.cdc.bad_changes import skipped_changes
 from aegis_cluster.cdc.commands import SNAPSHOT, STOP, command, statuses, tables_of
 from aegis_cluster.cdc.control_topic import newest, separate, store
+from aegis_cluster.client.connection.coordinators import commit_positions
 from aegis_cluster.errors import Forbidden
-from aegis_cluster.ids import CDC_TOPIC
+from aegis_cluster.ids import CDC_TOPIC, TopicPartition
 from aegis_cluster.security.acl import sets
 from aegis_cluster.security.acl.feed_topics import control_topic_of
 from aegis_cluster.wire.topic_rules import is_topic_name
@@ -67,6 +68,39 @@ def test_rules_are_switched_on_under_a_running_connector(tmp_path):
         cluster.finish(running)
         roles = {feed: status["role"] for feed, status in cluster.run("admin", statuses).items()}
         assert roles == {"shop": "stopped", "payroll": "running"}
+
+
+@pytest.mark.simulation
+def test_an_erasure_waits_for_a_group_that_its_connector_may_not_see(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as shop:
+        shop.executescript(
+            "CREATE TABLE users (id PRIMARY KEY, mail); INSERT INTO users VALUES (1, 2)"
+        )
+
+    async def capture(engine, seconds, **settings):
+        tables = {"users": CDCConfig(**settings)}
+        async with CDCEngine(engine, SQLiteSource(tmp_path / "shop.db"), tables=tables) as cdc:
+            await asyncio.sleep(seconds)
+            return cdc.state.erasing
+
+    async def fall_behind(engine):
+        deadline = engine.deadline(None)
+        await engine.cluster.topic("shop", deadline)
+        positions = {TopicPartition("shop", 0): 0}
+        logs = engine.cluster.metadata.logs_of(positions)
+        await commit_positions(engine.cluster, "payroll", positions, logs, deadline)
+
+    def masked(engine):
+        return capture(engine, 10, masks={"mail": "***"})
+
+    with keyed() as cluster:
+        cluster.enforce([rule for need in sets.connector("shop") for rule in allow("ann", *need)])
+        cluster.run("admin", lambda engine: separate(engine, "shop"))
+        cluster.run("ann", lambda engine: capture(engine, 1))
+        cluster.run("admin", fall_behind)
+        assert "caught up: group (hidden)." in cluster.run("ann", masked)
+        cluster.run("admin", lambda engine: engine.group("payroll").delete())
+        assert cluster.run("ann", masked) is None
 
 
 def test_separating_again_changes_nothing(tmp_path, monkeypatch):

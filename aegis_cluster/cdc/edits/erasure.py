@@ -1,0 +1,150 @@
+"""Erases the history that has the values which an edit of a connector hides.
+
+The feed is sealed, and all tables are read again, so that the records after the seal have every
+row. Once all readers have passed the seal, the nodes delete the records before it. Topics in
+Debezium's format follow in the same way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
+from aegis_cluster.cdc.control_topic import OUTBOX_STARTS, newest
+from aegis_cluster.cdc.debezium.records import DebeziumFormat, topic_of
+from aegis_cluster.cdc.events import Operation
+from aegis_cluster.cdc.feed_log import TRY_S
+from aegis_cluster.cdc.names import is_table
+from aegis_cluster.cdc.selection import CDCConfig
+from aegis_cluster.client.connection.coordinators import list_groups
+from aegis_cluster.client.connection.leaders import ask_partition
+from aegis_cluster.wire.messages.erasure import Awaited, EraseLog, SealLog
+from aegis_cluster.wire.messages.records import DeleteRecords
+
+if TYPE_CHECKING:
+    from aegis_cluster.cdc.events import ChangeSource
+    from aegis_cluster.cdc.table_settings import TableSettings
+    from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.wire.messages.base import Request
+
+_NO_READERS: Final = {
+    "node": "the files of node {}",
+    "storage": "remote storage",
+    "topic": "the topic {}",
+}
+
+
+class Erasure(msgspec.Struct, frozen=True):
+    """An erasure that is not complete.
+
+    hidden: by table, the columns whose values it removes.
+    seals: by topic, the offset of each partition before which it removes the records.
+    copied_to: the offsets at which the feed has all rows again; empty until it has.
+    """
+
+    hidden: dict[str, tuple[str, ...]]
+    seals: dict[str, list[int]] = {}
+    copied_to: list[int] = []
+
+    def __str__(self) -> str:
+        return ", ".join(f"{', '.join(names)} in {table}" for table, names in self.hidden.items())
+
+    @classmethod
+    def joined(cls, old: Erasure | None, hidden: Mapping[str, Sequence[str]]) -> Erasure | None:
+        """Return the erasure after an edit. One that hides more makes it begin again."""
+        if not hidden:
+            return old
+        before = {} if old is None else old.hidden
+        both = {t: (*before.get(t, ()), *hidden.get(t, ())) for t in (*before, *hidden)}
+        return cls({table: tuple(dict.fromkeys(names)) for table, names in both.items()})
+
+
+async def tables_to_keep(engine: StreamingEngine, feed: str, settings: TableSettings) -> list[str]:
+    """Return the tables to read again, so that the feed has all rows without its history."""
+    outboxes = []
+    kept = (await engine.describe_topic(feed)).settings
+    if kept.retention_ms is not None or kept.retention_bytes is not None:
+        # Its router would stop, since retention may have removed what shows the published rows.
+        outboxes = [name.partition("/")[2] for name in await newest(engine, OUTBOX_STARTS, feed)]
+    return [
+        source.full_name
+        for source in settings.tables
+        if _may_repeat(settings.of(source) or CDCConfig())
+        and not (settings.is_copy(source) or is_table(source, outboxes))
+    ]
+
+
+def _may_repeat(config: CDCConfig) -> bool:
+    """A table without a key needs a truncate before its snapshot."""
+    operations = {*(config.operations or Operation)}
+    return config.snapshot and {Operation.INSERT, Operation.TRUNCATE} <= operations
+
+
+async def seal(engine: StreamingEngine, topic: str) -> list[int]:
+    """Return the offsets at which a topic can be cut without leaving earlier records in a file."""
+    info = await engine.cluster.topic(topic, engine.deadline(None))
+    ask = partial(_ask, engine, topic)
+    return [(await ask(it.partition, SealLog(it.log_id))).offset for it in info.partitions]
+
+
+async def erase(
+    engine: StreamingEngine, topic: str, seals: Sequence[int], copied_to: Sequence[int]
+) -> list[Awaited]:
+    """Take the next steps, and return what they wait for; nothing once the records are gone."""
+    info = await engine.cluster.topic(topic, engine.deadline(None))
+
+    async def erase_partition(number: int) -> Sequence[Awaited]:
+        log_id = info.partitions[number].log_id
+        state = await _ask(
+            engine, topic, number, EraseLog(log_id, seals[number], copied_to[number])
+        )
+        if state.awaited == (Awaited("topic", topic),):  # all have read it, and it is no feed
+            await _ask(engine, topic, number, DeleteRecords(log_id, seals[number]))
+        return tuple(state.awaited)
+
+    found = await map_concurrently(erase_partition, range(min(len(seals), len(info.partitions))))
+    return [awaited for some in found for awaited in some]
+
+
+async def debezium_topics(
+    engine: StreamingEngine, feed: str, tables: Iterable[ChangeSource]
+) -> list[str]:
+    """Return the topics to which the feed's publishers have written these tables."""
+    groups = await list_groups(engine.cluster, engine.deadline(None))
+    start = f"cdc-debezium/{feed}/"
+    prefixes = [group.name.removeprefix(start) for group in groups if group.name.startswith(start)]
+    await engine.cluster.catch_up(None, engine.deadline(None))
+    names = {
+        topic_of(DebeziumFormat(prefix, "", False, False, database), table)
+        for table in tables
+        for database in [table.database if table.connector == "mysql" else ""]
+        for prefix in prefixes
+    }
+    return sorted(names & engine.cluster.metadata.topics.keys())
+
+
+def waiting_for(feed: str, awaited: Iterable[Awaited]) -> str:
+    """Return a sentence about what an erasure waits for."""
+    rows = sorted({(each.kind, each.name) for each in awaited})
+    if readers := [_label(feed, kind, name) for kind, name in rows if kind not in _NO_READERS]:
+        return (
+            f"It waits until these have caught up: {', '.join(readers)}. Remove one that is retired"
+            " with `aegis group delete` or `aegis consumer forget`."
+        )
+    return f"It waits for {', '.join(_NO_READERS[kind].format(name) for kind, name in rows)}."
+
+
+def _label(feed: str, kind: str, name: str) -> str:
+    if kind == "mirror":
+        name = feed + name if name.startswith("@") else f"{feed}/{name}"
+    return f"{kind} {name}".rstrip()
+
+
+async def _ask(engine: StreamingEngine, topic: str, partition: int, request: Request[Any]) -> Any:
+    deadline = engine.deadline(None)
+    info = await engine.cluster.topic(topic, deadline)
+    return await ask_partition(engine.cluster, info, partition, request, deadline, try_s=2 * TRY_S)

@@ -1,0 +1,278 @@
+"""What a connector has hidden is in no topic, file or object once its erasure is complete, and all
+copies still equal the database."""
+
+import re
+from dataclasses import replace
+
+import pytest
+
+from aegis_cluster import ConfigError, TopicConfig
+from aegis_cluster.broker.maintenance import erasure
+from aegis_cluster.broker.tiering.writers import RemoteWriters
+from aegis_cluster.cdc import CDCConfig
+from aegis_cluster.cdc.edits import connector as connector_edits
+from aegis_cluster.cdc.hidden_columns import TableColumns
+from aegis_cluster.cdc.mirror.columns import MirroredColumns
+from aegis_cluster.storage.journal.journal import Journal
+from aegis_cluster.stream.views.input_steps import LoggedStep
+from aegis_cluster.testing.postgres_server import postgres
+from chaos.servers.mariadb_server import mariadb
+from chaos.servers.mysql_server import mysql
+from tests.cdc.marked_shop import ServerShop, SQLiteShop, marked_shop
+from tests.needs import needs_mariadb, needs_mysql, needs_postgres
+from tests.planted import assert_found, fails, replacing, shared
+
+pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
+
+READERS = ("debezium", "live_table", "view")
+MOVES = ("mask", "exclude", "add_column", "drop_column", "roll_back")
+FAULTS = ("kill_connector", "kill_reader", "lose_power", "stop_reader", "nothing")
+
+
+def initial(value):
+    return value and value[:1]
+
+
+class Trial:
+    """One drawn application, and what is done to it. Arguments replace the draws."""
+
+    def __init__(self, shop, readers=None, is_tiered=None):
+        self.shop = shop
+        self.chance = chance = shop.chance
+        readers = chance.sample(READERS, chance.randint(1, 3)) if readers is None else readers
+        self.topic = TopicConfig(partitions=chance.choice([1, 2]))
+        if chance.random() < 0.5 if is_tiered is None else is_tiered:
+            shop.add_store()
+            self.topic = replace(self.topic, local_retention="1s")
+        self.config = CDCConfig()
+        self.earlier = []
+        self.hidden = set()
+        shop.write()
+        self.connector = shop.connector(self.config, self.topic).start()
+        shop.settle(self.connector)
+        self.first_order = shop.database.run("SELECT max(id) FROM orders")[0][0] + 1
+        self.mirror = shop.mirror("copy.db").start()
+        self.readers = {
+            "mirror": self.mirror,
+            **{name: getattr(shop, name)().start() for name in ("subscription", *readers)},
+        }
+        self.work()
+        shop.sleep(3)
+        assert shop.leaks(["mail"]), "The search finds nothing."
+
+    def work(self):
+        self.shop.write()
+        self.shop.settle(self.connector)
+
+    # ---- moves
+
+    def mask(self, fault):
+        shown = [c for c in self.shown() if c != "name" and c not in self.config.masks]
+        if shown:
+            column = "mail" if "mail" in shown else self.chance.choice(shown)
+            masks = self.config.masks | {column: self.chance.choice(["***", initial])}
+            self.hide(replace(self.config, masks=masks), column, fault)
+
+    def exclude(self, fault):
+        if shown := [c for c in self.shown() if c not in ("name", "mail", *self.config.masks)]:
+            column = self.chance.choice(shown)
+            columns = ["id", *(other for other in self.shown() if other != column)]
+            self.hide(replace(self.config, columns=columns), column, fault)
+
+    def add_column(self, _):
+        """Copy a hidden column into a new one."""
+        if hidden := sorted(self.hidden.intersection(self.shop.columns)):
+            name = f"copy{len(self.shop.secrets)}"
+            self.shop.change(f"ALTER TABLE users ADD COLUMN {name} varchar(40)")
+            self.shop.change(f"UPDATE users SET {name} = {hidden[0]}")
+            self.shop.columns.append(name)
+            self.hidden.add(name)
+
+    def drop_column(self, fault):
+        """The copies lose it at once, and the history with a higher revision."""
+        if "passport" not in self.shown() or "passport" in self.config.masks:
+            return
+        self.shop.change("ALTER TABLE users DROP COLUMN passport")
+        self.shop.columns.remove("passport")
+        self.work()
+        self.check_copies()
+        columns = ["id", *self.shown()]
+        config = replace(self.config, columns=columns, revision=self.config.revision + 1)
+        self.hide(config, "passport", fault)
+
+    def roll_back(self, _):
+        if self.earlier:
+            self.connector.stop()
+            self.shop.write()
+            with pytest.raises(ConfigError):
+                self.shop.connector(self.chance.choice(self.earlier), self.topic).start()
+            self.connector.start()
+
+    def erase_subject(self, _):
+        shop = self.shop
+        others = self.chance.choice([[], ["bob"]])
+        shop.run(shop.register("customer-1", self.chance.sample(["ann", *others], 1 + len(others))))
+        assert shop.run(shop.addresses_without("customer-1", "ann")) == shop.secrets["bob"]
+        self.hidden.add("ann")
+        assert shop.leaks(self.hidden) == []
+
+    def shown(self):
+        return [c for c in self.shop.columns if c not in self.hidden or c in self.config.masks]
+
+    def hide(self, config, column, fault):
+        shop = self.shop
+        name = self.chance.choice(sorted(self.readers))
+        if fault == "stop_reader":
+            self.readers[name].stop()
+        self.work()
+        self.connector.stop()
+        shop.write()
+        self.earlier.append(self.config)
+        self.config = config
+        self.hidden.add(column)
+        self.connector = shop.connector(config, self.topic).start()
+        assert self.connector.part.state.erasing
+        shop.sleep(self.chance.uniform(0, 4))
+        if fault == "stop_reader":
+            shop.sleep(10)
+            assert re.search("waits until these have", self.connector.part.state.erasing or "")
+            self.readers[name].start()
+        elif fault == "lose_power":
+            node = self.chance.choice(shop.nodes)
+            node.lose_power()
+            shop.sleep(self.chance.uniform(0, 10))
+            node.start()
+        elif fault != "nothing":
+            process = self.connector if fault == "kill_connector" else self.readers[name]
+            process.kill()
+            process.start()
+        shop.write()
+        try:
+            shop.until("it is erased", lambda: self.connector.part.state.erasing is None)
+        except TimeoutError:
+            pytest.fail(f"{self.connector.part.state}")
+        assert shop.leaks(self.hidden) == []
+
+    # ---- checks
+
+    def expected_users(self):
+        columns = ["id", *self.shown()]
+        rows = self.shop.database.run(f"SELECT {', '.join(columns)} FROM users ORDER BY id")
+        return [self.config.masked(dict(zip(columns, row, strict=True))) for row in rows]
+
+    def check_copies(self, mirror=None, file="copy.db"):
+        mirror = mirror or self.mirror
+        mirror.run(mirror.part.caught_up())
+        orders = self.shop.database.run("SELECT id, buyer FROM orders ORDER BY id")
+        assert self.shop.rows(file, "users") == self.expected_users()
+        assert [tuple(row.values()) for row in self.shop.rows(file, "orders")] == orders
+
+    def check_all(self):
+        shop = self.shop
+        self.work()
+        self.check_copies()
+        self.check_copies(shop.mirror("new.db").start(), "new.db")
+        verifying = self.connector.part.verify(mirrors=shop.directory / "copy.db")
+        assert self.connector.run(verifying).verdict == "equal"
+        users = {user["id"]: user for user in self.expected_users()}
+        orders = dict(shop.database.run("SELECT id, buyer FROM orders"))
+        inserted = {number for number in orders if number >= self.first_order}
+        shop.sleep(3)
+        assert shop.delivered == inserted
+        if "view" in self.readers:
+            contacts = [{c: user[c] for c in ("id", "name", "mail")} for user in users.values()]
+            assert shop.rows("contacts.db", "contacts") == contacts
+        if "live_table" in self.readers:
+            receipts = {record.key: record.payload for record in shop.records("receipts")}
+            mails = {row["id"]: row["mail"] for row in receipts.values() if row}
+            assert mails == {
+                n: users[buyer]["mail"] for n, buyer in orders.items() if buyer in users
+            }
+        assert shop.leaks(self.hidden) == []
+
+
+def run(directory, database, seed, moves=None, nodes=3, **application):
+    with marked_shop(directory, database, seed, nodes) as shop:
+        trial = Trial(shop, **application)
+        chance = shop.chance
+        names = [chance.choice(MOVES[:2]), *chance.sample(MOVES, 3)]
+        for name, fault in moves or [(name, chance.choice(FAULTS)) for name in names]:
+            getattr(trial, name)(fault)
+            trial.work()
+        trial.check_all()
+
+
+def seeds(quick, count):
+    """CI runs the first ones, and a release all."""
+    marked = (pytest.param(seed, marks=pytest.mark.release) for seed in range(quick, count))
+    return pytest.mark.parametrize("seed", [*range(quick), *marked])
+
+
+@seeds(1, 30)
+def test_sqlite(tmp_path, seed):
+    run(tmp_path, SQLiteShop(tmp_path), seed)
+
+
+@needs_postgres()
+@seeds(1, 8)
+def test_postgres(tmp_path, seed):
+    with postgres() as server:
+        run(tmp_path, ServerShop(server), 100 + seed, nodes=3 if seed else 1)
+
+
+@needs_mysql()
+@seeds(1, 8)
+def test_mysql(tmp_path, seed):
+    with mysql("9") as server:
+        run(tmp_path, ServerShop(server), 200 + seed, nodes=3 if seed else 1)
+
+
+@needs_mariadb
+@seeds(0, 4)
+def test_mariadb(tmp_path, seed):
+    with mariadb() as server:
+        run(tmp_path, ServerShop(server), 300 + seed)
+
+
+async def no_topics(*_):
+    return []
+
+
+MASK = [("mask", "nothing")]
+MISTAKES = {
+    "the journal keeps old rounds": (replacing(Journal, "wipe", lambda _: None), MASK, ()),
+    "remote objects are not awaited": (
+        replacing(RemoteWriters, "has_objects_before", lambda *_: False), MASK, (),
+    ),
+    "readers are not awaited": (
+        replacing(erasure, "_behind", lambda *_: []), [("mask", "stop_reader")], (),
+    ),
+    "live tables are left": (replacing(erasure, "_stages", lambda *_: []), MASK, ("live_table",)),
+    "a view keeps replaced rows": (replacing(LoggedStep, "_hides", False), MASK, ("view",)),
+    "Debezium's topics are left": (
+        replacing(connector_edits, "debezium_topics", no_topics), MASK, ("debezium",),
+    ),
+    "new columns pass": (
+        replacing(TableColumns, "keeps_out", lambda *_: False), [*MASK, ("add_column", "")], (),
+    ),
+    "mirrors keep dropped columns": (
+        replacing(MirroredColumns, "_remove", lambda *_: None), [("drop_column", "nothing")], (),
+    ),
+}  # fmt: skip
+
+
+@pytest.fixture(scope="module")
+def play(tmp_path_factory):
+    @shared
+    def play(moves, readers):
+        directory = tmp_path_factory.mktemp("run")
+        run(directory, SQLiteShop(directory), 0, moves, 1, readers=readers, is_tiered=True)
+
+    return play
+
+
+@pytest.mark.mistakes
+@pytest.mark.parametrize("name", MISTAKES)
+def test_a_planted_mistake_is_found(play, name):
+    mistake, moves, readers = MISTAKES[name]
+    assert_found(mistake, fails(lambda: play(moves, readers)))
