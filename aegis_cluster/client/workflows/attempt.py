@@ -24,7 +24,7 @@ from aegis_cluster.client.workflows.calls import place_of
 from aegis_cluster.client.workflows.history import Event
 from aegis_cluster.client.workflows.keys import key_of
 from aegis_cluster.client.workflows.run import Run, left_ms
-from aegis_cluster.client.workflows.running_steps import report_steps
+from aegis_cluster.client.workflows.running_steps import StepReporter
 from aegis_cluster.errors import AegisError, Misuse
 from aegis_cluster.wire.messages.tasks import State
 from aegis_cluster.wire.messages.workflows import Entry, EntryKind, Suspend
@@ -80,6 +80,7 @@ class Attempt:
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks()
         self._running: dict[Call, Try] = {}
+        self._reporter = StepReporter(message, self._running_steps, self._tasks)
         self._ended: list[tuple[Try, Outcome | BaseException]] = []
         self._woken: asyncio.Future[None] | None = None
         self._watch: asyncio.TimerHandle | asyncio.Task[None] | None = None
@@ -152,7 +153,6 @@ class Attempt:
 
     def _start(self) -> Try | None:
         self._journal.check_space()
-        self._tasks.once("report", partial(report_steps, self._job.message, self._running_steps))
         calls, self.run.to_start = self.run.to_start, []
         for call in calls:
             if call.work is None or call.is_over:
@@ -161,6 +161,7 @@ class Attempt:
             key = key_of(self._job.message, self._replay, call)
             task = call.work.start(key, self._tasks)
             begun = self._running[call] = Try(call, key, self._loop.time(), task)
+            self._reporter.note_change()
             if task is None:
                 return begun
             task.add_done_callback(partial(self._task_ended, begun))
@@ -179,6 +180,7 @@ class Attempt:
     def try_ended(self, begun: Try, outcome: Outcome | BaseException) -> None:
         """outcome: or the trouble that halts the run."""
         del self._running[begun.call]
+        self._reporter.note_change()
         if not begun.call.is_over:
             self._ended.append((begun, outcome))
         self._wake()
@@ -259,6 +261,7 @@ class Attempt:
         return True
 
     def close(self) -> None:
+        self._reporter.close()
         if self._watch is not None:
             self._watch.cancel()
         self._tasks.cancel()
