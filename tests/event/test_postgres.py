@@ -76,11 +76,14 @@ async def caught_up(store, chosen, target):
         return await running.catch_up()
 
 
-def test_old_tables_answer_until_an_interrupted_rebuild_is_complete(store_run, server):
-    seen = set()
+def test_old_tables_answer_until_an_interrupted_rebuild_is_complete(store_run, server, tmp_path):
+    seen, outage = set(), tmp_path / "outage"  # an edit instead would begin the rebuild again
+    outage.touch()
 
     def look(event, _):
         seen.update(sql(server, TOTAL))
+        if event.data == 6 and outage.exists():
+            raise ZeroDivisionError
 
     async def work(store):
         await pay(store, range(1, 7))
@@ -88,7 +91,8 @@ def test_old_tables_answer_until_an_interrupted_rebuild_is_complete(store_run, s
             await asyncio.gather(old.catch_up(), caught_up(store, Paid(), server.dsn))
             sql(server, "CREATE ROLE web; GRANT SELECT ON totals TO web")
             with pytest.raises(ZeroDivisionError):
-                await caught_up(store, Paid(2, lambda e, _: 1 / (e.data - 6)), server.dsn)
+                await caught_up(store, Paid(2, look), server.dsn)
+            outage.unlink()
             await pay(store, [7])
             await old.catch_up()
             assert await caught_up(store, Paid(2, look), server.dsn) <= 3

@@ -127,7 +127,7 @@ import importlib, pkgutil, aegis_cluster
 for module in pkgutil.walk_packages(aegis_cluster.__path__, "aegis_cluster."):
     of_django = module.name.partition("integrations.django.")[2]
     needs_project = of_django in (
-        "admin", "backend", "calling", "execution", "legacy.attempts", "record", "worker"
+        "admin", "backend", "calling", "execution", "upgrades.attempts", "record", "worker"
     )
     is_celery = "integrations.celery" in module.name  # Celery does not support Windows
     if not (needs_project or is_celery or module.name.endswith("__main__")):

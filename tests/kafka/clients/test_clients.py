@@ -63,9 +63,15 @@ only_java = pytest.mark.parametrize("client", each(Java), indirect=True)
 
 
 @pytest.fixture
-def topic():
-    """A new name, which tests also use for their group."""
+def name():
+    """A new name, which tests use for a topic and for their group."""
     return f"flights-{next(_numbers)}"
+
+
+@pytest.fixture
+def topic(name, kafka_module):
+    kafka_module.engine.create_topic(name, partitions=PARTITIONS)
+    return name
 
 
 def flights(origin: str, count: int = 20) -> list[Record]:
@@ -93,8 +99,9 @@ def read_all(address: str, topic: str) -> list:
     settings = {"bootstrap.servers": address, "group.id": "witness", "enable.partition.eof": True}
     found, ended = [], set()
     with closing(Consumer({**settings, "enable.auto.commit": False})) as consumer:
-        consumer.assign([TopicPartition(topic, number, 0) for number in range(PARTITIONS)])
-        while len(ended) < PARTITIONS:
+        partitions = consumer.list_topics(topic, 100).topics[topic].partitions
+        consumer.assign([TopicPartition(topic, number, 0) for number in partitions])
+        while len(ended) < len(partitions):
             message = consumer.poll(100)
             if message.error() is None:
                 found.append(message)
@@ -121,15 +128,15 @@ def stored_codecs(address: str, topic: str) -> set[str]:
     return found
 
 
-def test_it_creates_a_topic_and_writes_with_each_codec(client, topic):
-    client.create(topic)
-    assert topic in client.topics()
+def test_it_creates_a_topic_and_writes_with_each_codec(client, name):
+    client.create(name)
+    assert name in client.topics()
     written = []
     for codec in client.codecs:
-        client.write(topic, flights(codec), codec)
+        client.write(name, flights(codec), codec)
         written += flights(codec)
 
-    found = read_all(client.address, topic)
+    found = read_all(client.address, name)
     assert len(found) == len(written)
     for key in {record.key for record in written}:
         of_key = [record for record in found if record.key() == key.encode()]
@@ -143,7 +150,7 @@ def test_it_creates_a_topic_and_writes_with_each_codec(client, topic):
             assert times == [record.time for record in wanted]
         else:
             assert min(times) >= BEGUN_MS
-    assert stored_codecs(client.address, topic) == set(client.codecs)
+    assert stored_codecs(client.address, name) == set(client.codecs)
 
 
 def test_it_reads_each_codec_and_continues_at_the_committed_offsets(client, topic):
@@ -158,7 +165,6 @@ def test_it_reads_each_codec_and_continues_at_the_committed_offsets(client, topi
 
 
 def test_it_writes_in_transactions(client, topic):
-    KafkaPython(client.address).create(topic)
     client.write_committed(topic, flights("FRA"))
     wait_until(lambda: len(read_all(client.address, topic)) >= 20, "the commit is applied")
     found = [record.value().decode() for record in read_all(client.address, topic)]
@@ -227,7 +233,6 @@ def test_it_takes_half_of_the_partitions_from_a_member_of_its_group(client, topi
 @pytest.mark.parametrize("client", each(KafkaJs), indirect=True)
 def test_two_members_of_kafkajs_share_the_partitions(client, topic):
     """No other client has an assignor of the same name."""
-    client.create(topic)
     alone, first, second = client.call("rebalance", topic, topic)
     assert sorted(alone) == sorted(first + second) == [0, 1, 2, 3]
     assert len(first) == 2
@@ -249,7 +254,6 @@ def test_java_reads_by_the_new_group_protocol_and_its_tool_resets_the_group(clie
 
 @pytest.mark.parametrize("client", each(FranzGo, Java), indirect=True)
 def test_it_speaks_the_second_transaction_protocol(client, topic, kafka_module):
-    KafkaPython(client.address).create(topic)
     client.write_committed(topic, flights("FRA"))
     outcomes = kafka_module.engine.describe_transaction(topic).outcomes
     assert [outcome.epoch for outcome in outcomes] == list(range(max(2, len(outcomes))))
@@ -265,7 +269,6 @@ def test_javas_tool_describes_the_features(client):
 @pytest.mark.release
 @only_java
 def test_javas_tools_change_and_describe_a_topic(client, topic):
-    KafkaPython(client.address).create(topic)
     change = ("--alter", "--topic", topic, "--add-config", "retention.ms=3600000")
     client.run("ConfigCommand", *change)
     described = client.run("TopicCommand", "--describe", "--topic", topic)
