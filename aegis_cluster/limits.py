@@ -154,6 +154,8 @@ SUBSCRIPTION_READY_MAX: Final = 20_000
 """Messages that a coordinator knows before it delivers them. One more announcement of prefetched
 messages for each partition may exceed this.
 """
+SUBSCRIPTION_STALLED_MAX: Final = 1_000_000
+"""The events that may wait behind parked ones, beside those. Each takes about 100 bytes."""
 SUBSCRIPTION_REPORT_OFFSETS_MAX: Final = 4_096
 SUBSCRIPTION_CONSUMERS_MAX: Final = 1_000
 SUBSCRIPTION_SESSIONS_KEPT: Final = 1_000

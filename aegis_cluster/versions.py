@@ -154,6 +154,13 @@ FINGERPRINTS: Final = FormatFeature(
     is_passed_over=True,
 )
 
+EVENT_CHECKSUMS: Final = FormatFeature(
+    "event stores", "the checksum of an encrypted event", 8, is_passed_over=True
+)
+SEALED_SNAPSHOTS: Final = FormatFeature(
+    "event stores", "a snapshot that is encrypted for several subjects", 8, is_passed_over=True
+)
+
 STAMPS: Final = FormatFeature(
     "histories of workflows", "stamps, timers and cancellations", 8, is_passed_over=True
 )

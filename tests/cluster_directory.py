@@ -45,6 +45,16 @@ class Directory:
         assert process.returncode == code, f"{arguments}: {error.decode()}"
         return (error if code else out).decode()
 
+    def kafka_login(self) -> dict[str, str]:
+        """Add an administrator, and return the settings with which librdkafka logs in as that."""
+        password = "a long password"
+        words = ("user", "add", "tester", "--admin", "--replace")
+        with self.start(*words, stdin=subprocess.PIPE) as process:
+            _, error = process.communicate(f"{password}\n".encode(), timeout=100)
+        assert process.returncode == 0, error.decode()
+        login = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "SCRAM-SHA-256"}
+        return login | {"sasl.username": "tester", "sasl.password": password}
+
     def up(self, *, code: int = 0) -> str:
         return self.run(
             "cluster", "up", "--nodes", "3", "--base-port", f"{self.base_port}", code=code

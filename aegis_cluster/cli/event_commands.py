@@ -12,11 +12,13 @@ import click
 
 from aegis_cluster.cli.connection import Output, cluster_command, json_option, prints_result
 from aegis_cluster.cli.event_rows import events_of
+from aegis_cluster.cli.event_store import as_stored_option, named_store, store_option
 from aegis_cluster.cli.output.terminal import note, write, write_exact_json
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.removal.commands import projection_address, remove_projection
 from aegis_cluster.cli.runner.command import LaunchSpec, LongRunningCommand, long_running
-from aegis_cluster.client.message_json import readable
+from aegis_cluster.client.message_json import jsonable, readable
+from aegis_cluster.errors import Misuse
 from aegis_cluster.event import (
     TOPIC,
     Event,
@@ -24,7 +26,8 @@ from aegis_cluster.event import (
     ExpectedVersion,
     StreamInfo,
 )
-from aegis_cluster.event.event_json import event_to_json, shown
+from aegis_cluster.event.event_json import event_to_json, hidden_as
+from aegis_cluster.event.model import is_sealed
 from aegis_cluster.event.upcaster_notes import upcast_types
 from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.wire.exact_json import exact_numbers, number, text_of
@@ -40,11 +43,6 @@ WORDS: Final = {
 LIST_PAGE: Final = 10_000
 
 topic_option = click.option("--topic", default=TOPIC, help="The topic that holds the streams.")
-store_option = click.option(
-    "--store",
-    metavar="MODULE:FUNCTION",
-    help="Returns the application's EventStore for an engine, with its topic, upcasters and keys.",
-)
 
 
 def _version(_context: click.Context, _option: click.Parameter, value: str) -> int:
@@ -141,6 +139,7 @@ async def append(
 @click.option("--backwards", is_flag=True, help="Start with the newest event.")
 @click.option("--limit", type=click.IntRange(min=0), help="The largest number of events to load.")
 @store_option
+@as_stored_option
 @topic_option
 @exact_numbers()
 @cluster_command(with_json=False)
@@ -152,6 +151,7 @@ async def load(
     backwards: bool,
     limit: int | None,
     store: str | None,
+    as_stored: bool,
     topic: str,
     as_json: bool,
 ) -> None:
@@ -161,34 +161,42 @@ async def load(
     Example:
       aegis event load account-123 --limit 10 --json
     """
-    from aegis_cluster.cli.loading import load_variable
-    from aegis_cluster.cli.programs.projections import store_of
-
     if store is None:
         reader = EventStore(engine, topic)
     else:
-        reader = await store_of(load_variable(store, example="app:make_store"), engine)
+        reader = await named_store(store, engine)
         if topic not in (TOPIC, reader.topic):
             raise click.UsageError(f"--store reads the topic {reader.topic}; leave --topic out.")
         topic = reader.topic
     await engine.describe_topic(topic)  # the store would create a topic with a mistyped name
     events = await reader.load(stream, from_version=from_version, backwards=backwards, limit=limit)
-    if store is None and events:
-        upcast = await upcast_types(reader, engine.deadline(None))
-        if bypassed := sorted(upcast & {stored.event_type for stored in events}):
-            note(f"{', '.join(bypassed)}: shown as stored. --store applies the upcasters.")
+    if not as_stored:
+        await _require_current(reader, events)
     if as_json:
         write_exact_json([event_to_json(event) for event in events])
         return
     for stored in events:
-        data = readable(stored.data)
-        text = text_of(shown(data)) if data is stored.data else data
+        data = {hidden: True} if (hidden := hidden_as(stored)) else stored.data
+        text = text_of(jsonable(data)) if readable(data) is data else readable(data)
         write((str(stored.version), stored.event_type, text))
     if not events and limit != 0:
         where = (
             f"in the topic {topic}" if from_version is None else f"from version {from_version} on"
         )
         note(f"The stream {stream} has no events {where}.")
+
+
+async def _require_current(reader: EventStore, events: list[Event]) -> None:
+    """Refuse to show events in another form than their application sees."""
+    noted = await upcast_types(reader, reader.engine.deadline(None))
+    bypassed = noted - reader.upcasters.keys()
+    for stored in events:
+        if stored.event_type in bypassed or is_sealed(stored):
+            lacking = "keys" if is_sealed(stored) else "upcaster"
+            raise Misuse(
+                f"Events of the type {stored.event_type!r} need the application's {lacking}. Name"
+                " its store with --store MODULE:FUNCTION, or add --as-stored."
+            )
 
 
 @event.command("list")

@@ -14,6 +14,7 @@ import click
 
 from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.cli.connection import cluster_command
+from aegis_cluster.cli.event_store import as_stored_option, named_store, store_option
 from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.bars import ProgressLine
 from aegis_cluster.cli.output.terminal import note, write_data
@@ -51,6 +52,8 @@ _SUFFIXES: Final = {".csv": "csv", ".parquet": "parquet", ".jsonl": "json", ".nd
     metavar="COLUMN=TYPE",
     help="Declare a column's type, such as 'orders.price=DECIMAL(10,2)'. Repeatable.",
 )
+@store_option
+@as_stored_option
 @cluster_command(with_json=False)
 async def sql(
     engine: StreamingEngine,
@@ -59,6 +62,8 @@ async def sql(
     is_json: bool,
     output: Path | None,
     types: tuple[str, ...],
+    store: str | None,
+    as_stored: bool,
 ) -> None:
     """Run QUERY in DuckDB's SQL, in which topics are tables.
 
@@ -83,10 +88,14 @@ async def sql(
     if not all("=" in each for each in types):
         raise click.UsageError("--type takes COLUMN=TYPE, such as price=DOUBLE.")
     declared = dict(each.rsplit("=", 1) for each in types)
+    if store is not None:
+        await named_store(store, engine)
 
     async def ask(take: Callable[[Any], Any]) -> tuple[Any, list[str]]:
         with ProgressLine("Reading", "offsets") as meter:
-            return await answer(engine.session, query, None, None, meter.show, take, declared)
+            return await answer(
+                engine.session, query, None, None, meter.show, take, declared, as_stored=as_stored
+            )
 
     if kind not in WRITERS:
         shown, remarks = await ask(_first_rows)
@@ -102,11 +111,11 @@ async def sql(
     with TemporaryDirectory(prefix=".aegis-", dir=target_folder) as folder:
         temporary = Path(folder, "result")
 
-        def store(result: Any) -> int:
+        def save(result: Any) -> int:
             with temporary.open("wb") as file:
                 return WRITERS[kind](result, file)
 
-        count, remarks = await ask(store)
+        count, remarks = await ask(save)
         _remark(remarks)
         _hand_over(temporary, target, is_replaced=is_replaced)
     if output is not None:

@@ -186,8 +186,8 @@ class Session:
         None until a worker has run."""
         self.append_queues: dict[str, Any] = {}
         """By topic, the queue that all `EventStore` objects of this engine share."""
-        self.upcasters: dict[str, Mapping[str, Any]] = {}
-        """By topic, those of the last `EventStore` of this engine that has any."""
+        self.event_readings: dict[str, Any] = {}
+        """By topic, the latest upcasters and keys that an `EventStore` of this engine has got."""
         self.task_calls: dict[str, Any] = {}
         """By topic, the `TaskClient` that all its tasks share."""
         self._cluster: ClusterClient | None = None

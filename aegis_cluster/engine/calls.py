@@ -830,6 +830,7 @@ class EngineCalls:
         parameters: Sequence[Any] | Mapping[str, Any] | None = None,
         *,
         types: Mapping[str, str] | None = None,
+        as_stored: bool = False,
         on_progress: OnProgress | None = None,
         timeout: Timeout = None,
     ) -> Any:
@@ -837,6 +838,7 @@ class EngineCalls:
 
         parameters: the values of its `?` or `$name`.
         types: declares columns, such as `{"orders.price": "DECIMAL(10,2)"}`.
+        as_stored: read events without the upcasters and keys of this engine's `EventStore`.
         on_progress, timeout: as in `find`.
 
         Remarks, such as on messages that could not be decoded, are logged as warnings, and are a
@@ -847,7 +849,14 @@ class EngineCalls:
 
         report_progress = checked_progress(on_progress)
         asked = answer(
-            self.session, query, parameters, timeout, report_progress, lambda r: r.read_all(), types
+            self.session,
+            query,
+            parameters,
+            timeout,
+            report_progress,
+            lambda r: r.read_all(),
+            types,
+            as_stored=as_stored,
         )
         return with_remarks(*await asked)
 
@@ -859,18 +868,27 @@ class EngineCalls:
         *,
         start: Since = "earliest",
         types: Mapping[str, str] | None = None,
+        as_stored: bool = False,
         on_progress: OnProgress | None = None,
         timeout: Timeout = None,
     ) -> Any:
         """The stored messages as a `pyarrow.Table`, for pandas and Polars, with the columns that
-        the topic has in `sql`, and its `types` and remarks. Other arguments are those of `find`.
+        the topic has in `sql`, and its `types`, `as_stored` and remarks. Other arguments are those
+        of `find`.
 
         It needs the extra `sql`. Raises `TopicNotFound`, `RequestTimeout`.
         """
         from aegis_cluster.query.calls import table_of
 
         return await table_of(
-            self.session, topic, columns, start, timeout, checked_progress(on_progress), types
+            self.session,
+            topic,
+            columns,
+            start,
+            timeout,
+            checked_progress(on_progress),
+            types,
+            as_stored=as_stored,
         )
 
 

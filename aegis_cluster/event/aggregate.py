@@ -12,6 +12,7 @@ from aegis_cluster.client.user_functions import call_sync, discard_result
 from aegis_cluster.errors import WrongExpectedVersion
 from aegis_cluster.event.model import OwnedEvents, copy_event
 from aegis_cluster.event.names import check_synchronous
+from aegis_cluster.event.subjects import ERASED
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.models.kinds import is_model
 
@@ -35,7 +36,9 @@ class AggregateRoot:
     """The edits after which older snapshots are still right, as an error has named them. They
     matter where a snapshot is all that is left of a stream's first events."""
     subject: str | None = None
-    """The person whose key encrypts the snapshots."""
+    """A person whose key encrypts the snapshots, beside the subjects of the events."""
+    _subjects: Collection[str] = ()
+    """Those whose data it has applied."""
     _recorded: list[Event]
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -62,6 +65,8 @@ class AggregateRoot:
         finally:
             self.version = version  # `save` expects it, also if `apply` counts versions itself
         self.recorded.append(kept)
+        if event.subject is not None:
+            note_subjects(self, [event.subject])
 
     @property
     def recorded(self) -> list[Event]:
@@ -87,6 +92,8 @@ class AggregateRoot:
         """Apply copies of stored events. Returns the aggregate."""
         # The application has no reference to `OwnedEvents`, so they need no copy.
         for event in events if type(events) is OwnedEvents else map(copy_event, events):
+            if event.subject is not None and event.data is not ERASED:
+                note_subjects(self, [event.subject])
             call_sync(discard_result, self.apply, event)
             if event.version is not None:
                 self.version = event.version
@@ -95,7 +102,7 @@ class AggregateRoot:
     def snapshot(self) -> Any:
         """The state to store in a snapshot; by default all attributes. They may be JSON-like
         values, tuples, sets, times and exact numbers."""
-        hidden = ("version", "_recorded")
+        hidden = ("version", "_recorded", "_subjects")
         slots = {name: slot.__get__(self) for name, slot in self._slots() if hasattr(self, name)}
         return slots | {name: value for name, value in vars(self).items() if name not in hidden}
 
@@ -116,6 +123,16 @@ class AggregateRoot:
             for name, slot in vars(base).items()
             if isinstance(slot, MemberDescriptorType)
         ]
+
+
+def note_subjects(aggregate: AggregateRoot, subjects: Iterable[str]) -> None:
+    for subject in subjects:
+        vars(aggregate).setdefault("_subjects", set()).add(subject)
+
+
+def subjects_of(aggregate: AggregateRoot) -> frozenset[str]:
+    """Return the subjects whose data an aggregate may hold, also those erased since its load."""
+    return frozenset(filter(None, (aggregate.subject, *aggregate._subjects)))  # noqa: SLF001
 
 
 def recorded_by(aggregate: AggregateRoot) -> list[Event]:

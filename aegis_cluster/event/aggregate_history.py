@@ -5,37 +5,41 @@ A snapshot is kept in the *settings stream* that accompanies each stream.
 
 from __future__ import annotations
 
-import logging
-from base64 import b64encode
-from collections.abc import Iterable, Mapping, Sequence
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster.basics.fingerprints.walker import VERSION
 from aegis_cluster.client.user_functions import call_sync, discard_result, keep_result
 from aegis_cluster.errors import Misuse, OffsetOutOfRange
+from aegis_cluster.event.aggregate import note_subjects, subjects_of
 from aegis_cluster.event.fingerprint import code_of
 from aegis_cluster.event.model import Event, OwnedEvents
-from aegis_cluster.event.state import packed
+from aegis_cluster.event.state import packed, unpacked
+from aegis_cluster.event.subjects import ERASED
 from aegis_cluster.wire.copies import copy_value
 
 if TYPE_CHECKING:
     from aegis_cluster.event.aggregate import AggregateRoot
     from aegis_cluster.event.fingerprint import SnapshotInputs
+    from aegis_cluster.event.subjects import SubjectKeys
 
     A = TypeVar("A", bound=AggregateRoot)
 
 SNAPSHOT_TYPE: Final = "Snapshot"
 PACKED_SNAPSHOT_TYPE: Final = "PackedSnapshot"
 """A snapshot whose state cannot be stored as JSON."""
+SEALED_SNAPSHOT_TYPE: Final = "SealedSnapshot"
+"""A snapshot whose state is encrypted with the keys of several subjects."""
+SNAPSHOT_TYPES: Final = (SNAPSHOT_TYPE, PACKED_SNAPSHOT_TYPE, SEALED_SNAPSHOT_TYPE)
 _MIXED: Final = f"{VERSION}mixed"
 """The fingerprint of a state that two versions of the code have computed, and that fits neither."""
 DECISION_TYPE: Final = "Decided"
 """The event that changes a stream's settings, such as its deletion or retention."""
 CONDITION_TYPE: Final = "Expected"
 """The placeholder event of a partition in which an append only checks versions."""
-
-log = logging.getLogger(__name__)
 
 
 class AggregateSnapshot(NamedTuple):
@@ -82,26 +86,12 @@ def aggregate_from(kind: type[A], history: AggregateHistory) -> A:
             aggregate.version = -1  # whatever `__init__` has set
     else:
         call_sync(discard_result, aggregate.restore, history.snapshot.state)
+        note_subjects(aggregate, history.snapshot.subjects or ())
         aggregate.version = history.snapshot.version
         aggregate = aggregate.replay(OwnedEvents(history.events))
     if history.missing:
         aggregate.version = max(aggregate.version, history.missing[-1])
     return aggregate
-
-
-def warn_of_missing_subject(
-    aggregate: AggregateRoot, events: Iterable[Event], warned: set[type]
-) -> None:
-    """Warn once for each class whose snapshots would keep personal data unencrypted."""
-    kind = type(aggregate)
-    if aggregate.subject is None and kind not in warned and any(event.subject for event in events):
-        warned.add(kind)
-        log.warning(
-            "%s has events with a subject, but no subject of its own. So its snapshots are not"
-            " encrypted, and their stored bytes outlive its key. Set `self.subject ="
-            " event.subject` in `apply`.",
-            kind.__name__,
-        )
 
 
 def definition_of(inputs: SnapshotInputs, base: AggregateSnapshot | None = None) -> dict[str, str]:
@@ -119,7 +109,7 @@ class FrozenAggregate(NamedTuple):
 
     kind: type[AggregateRoot]
     version: int
-    subject: str | None
+    subjects: frozenset[str]
     event_type: str
     state: Any
 
@@ -132,12 +122,13 @@ class FrozenAggregate(NamedTuple):
         kind = type(aggregate)
         state = call_sync(keep_result, aggregate.snapshot)
         kept = packed(state, f"The state of {kind.__name__}")
-        frozen = partial(cls, kind, aggregate.version, aggregate.subject)
+        frozen = partial(cls, kind, aggregate.version, subjects_of(aggregate))
         if isinstance(kept, str):
             return frozen(SNAPSHOT_TYPE, copy_value(state))
         return frozen(PACKED_SNAPSHOT_TYPE, b64encode(kept).decode())
 
-    def event(self, definition: Mapping[str, str], subjects: Iterable[str] | None) -> Event:
+    def event(self, definition: Mapping[str, str], keys: SubjectKeys | None) -> Event:
+        """Return the snapshot, in a form that the erasure of any of its subjects erases."""
         data = {
             "kind": self.kind.__name__,
             "revision": self.kind.snapshot_revision,
@@ -145,9 +136,25 @@ class FrozenAggregate(NamedTuple):
             **definition,
             "state": self.state,
         }
-        if subjects is not None:
-            data["subjects"] = sorted(subjects)
-        return Event(self.event_type, data, subject=self.subject)
+        if keys is not None:
+            data["subjects"] = sorted(self.subjects)
+        if keys is None or len(self.subjects) < 2:
+            return Event(self.event_type, data, subject=min(self.subjects, default=None))
+        plain = json.dumps([self.event_type, self.state]).encode()
+        data["state"] = b64encode(keys.encrypt_jointly(self.subjects, plain)).decode()
+        return Event(SEALED_SNAPSHOT_TYPE, data)
+
+
+def state_in(snapshot: Event, keys: SubjectKeys | None) -> Any:
+    """Return the state of a snapshot; `ERASED` if one of its subjects is."""
+    event_type = snapshot.event_type
+    state = snapshot.data["state"]
+    if event_type == SEALED_SNAPSHOT_TYPE:
+        assert keys is not None
+        if (plain := keys.decrypt_jointly(snapshot.data["subjects"], b64decode(state))) is None:
+            return ERASED
+        event_type, state = json.loads(plain)
+    return unpacked(b64decode(state)) if event_type == PACKED_SNAPSHOT_TYPE else state
 
 
 def edit_refusal(kind: type[AggregateRoot], stream: str, edit: str) -> str:

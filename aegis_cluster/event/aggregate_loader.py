@@ -1,11 +1,10 @@
 """Finds the snapshot and the events from which an aggregate is computed.
 
-The rule it protects: a snapshot never shows the data of a subject whose key was destroyed.
+A snapshot never shows the data of a subject whose key was destroyed.
 """
 
 from __future__ import annotations
 
-from base64 import b64decode
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
@@ -15,12 +14,12 @@ from aegis_cluster.errors import SubjectKeyMissing
 from aegis_cluster.event.aggregate import AggregateRoot
 from aegis_cluster.event.aggregate_history import (
     CONDITION_TYPE,
-    PACKED_SNAPSHOT_TYPE,
-    SNAPSHOT_TYPE,
+    SNAPSHOT_TYPES,
     AggregateHistory,
     AggregateSnapshot,
     empty_aggregate,
     missing_versions,
+    state_in,
 )
 from aegis_cluster.event.fingerprint import (
     ADOPTIONS_STREAM,
@@ -28,8 +27,7 @@ from aegis_cluster.event.fingerprint import (
     SnapshotValidator,
     has_other_methods,
 )
-from aegis_cluster.event.state import unpacked
-from aegis_cluster.event.subjects import cached
+from aegis_cluster.event.subjects import ERASED, cached
 from aegis_cluster.wire.event_frames import DELETED, TOMBSTONE
 
 if TYPE_CHECKING:
@@ -166,6 +164,8 @@ class AggregateLoader:
                 if event.data["version"] < least:
                     break
                 snapshot = await self._snapshot_in(event, inputs, deadline)
+                if snapshot.state is ERASED:  # in the meantime
+                    continue
                 if snapshot.is_current:
                     return snapshot
                 newest = newest or snapshot
@@ -179,7 +179,7 @@ class AggregateLoader:
         async with aclosing(self._store.settings_events(stream, limit, deadline)) as events:
             async for event in events:
                 data = event.data
-                if event.event_type in (SNAPSHOT_TYPE, PACKED_SNAPSHOT_TYPE):
+                if event.event_type in SNAPSHOT_TYPES:
                     is_own = (data.get("kind"), data.get("revision")) == identity
                     if is_own and all(self._has_key(s, stream) for s in data.get("subjects", ())):
                         yield event
@@ -192,7 +192,6 @@ class AggregateLoader:
         self, event: Event, inputs: SnapshotInputs, deadline: float
     ) -> AggregateSnapshot:
         data = event.data
-        is_packed = event.event_type == PACKED_SNAPSHOT_TYPE
         is_edited = has_other_methods(data, inputs.kind)
         # Up to release 0.6, an upcaster could drop an event's subject, and so the encryption.
         may_defeat_erasure = (
@@ -207,7 +206,7 @@ class AggregateLoader:
             edit = ""
         return AggregateSnapshot(
             data["version"],
-            unpacked(b64decode(data["state"])) if is_packed else data["state"],
+            state_in(event, self._store.subject_keys),
             frozenset(data["subjects"]) if "subjects" in data else None,
             not (may_defeat_erasure or edit),
             edit,

@@ -15,10 +15,11 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.errors import CorruptRecord, MessageTooLarge, Misuse, UnsupportedPayload
-from aegis_cluster.event.model import Event
+from aegis_cluster.event.model import Event, SealedEvent
 from aegis_cluster.event.subjects import ERASED
 from aegis_cluster.limits import BATCH_BYTES_MAX, RECORD_EXTRA_BYTES_MAX
 from aegis_cluster.wire.event_frames import (
+    CHECKSUM_HEADER,
     EVENT_ID_BYTES,
     ID_HEADER,
     METADATA_HEADER,
@@ -115,14 +116,27 @@ def _encoded(
                 "Cannot encrypt an event with a subject, since the store has no keys. Use"
                 " EventStore(…, subject_keys=SubjectKeys(…))."
             )
-        value = keys.encrypt(event.subject, event.event_id, value or b"")
-        headers = [
-            (SEALED_TYPES_HEADER, keys.encrypt(event.subject, event.event_id, content or b""))
-            if name == TYPES_HEADER
-            else (SEALED_HEADER, content)
-            for name, content in headers
-        ]
+        value, headers = _encrypted(event, event.subject, value or b"", headers, keys)
+    return value, _with_description(headers, event)
+
+
+def to_plain_record(event: Event, stored: Record, *, reveals: bool) -> Record:
+    """Return a record with an event in place of the stored one, and nothing encrypted.
+
+    reveals: the data of a subject is in it, unless that is erased.
+    """
+    value: bytes | None = None
+    headers: list[tuple[str, bytes | None]] = []
+    if event.subject is not None and not reveals:
         headers.append((SUBJECT_HEADER, event.subject.encode()))
+    elif event.data is not ERASED:
+        value, headers = event._encoded_data()  # noqa: SLF001
+    return stored._replace(value=value, headers=_with_description(headers, event))
+
+
+def _with_description(
+    headers: list[tuple[str, bytes | None]], event: Event
+) -> list[tuple[str, bytes | None]]:
     headers.append((TYPE_HEADER, event.event_type.encode()))
     headers.append((ID_HEADER, event.id_bytes))
     # A program may have set it to anything, which compiled code would refuse with a `TypeError`.
@@ -135,7 +149,23 @@ def _encoded(
         headers.append((METADATA_HEADER, metadata))
         if marker[0][0] == TYPES_HEADER:
             headers.append((METADATA_TYPES_HEADER, marker[0][1]))
-    return value, headers
+    return headers
+
+
+def _encrypted(
+    event: Event, subject: str, value: bytes, headers: Headers, keys: SubjectKeys
+) -> tuple[bytes, list[tuple[str, bytes | None]]]:
+    event_id = event.event_id
+    with keys.cached():
+        sealed: list[tuple[str, bytes | None]] = [
+            (SEALED_TYPES_HEADER, keys.encrypt(subject, event_id, content or b""))
+            if name == TYPES_HEADER
+            else (SEALED_HEADER, content)
+            for name, content in headers
+        ]
+        sealed.append((SUBJECT_HEADER, subject.encode()))
+        sealed.append((CHECKSUM_HEADER, keys.checksum(subject, event_id, value)))
+        return keys.encrypt(subject, event_id, value), sealed
 
 
 def from_record(
@@ -176,6 +206,8 @@ def _made(
         ) from error
     if event.subject is None:
         event._decode_data(value, headers)  # noqa: SLF001
+    elif keys is None:
+        return SealedEvent.sharing(event)
     else:
         _decrypt(event, event.subject, value or b"", headers, keys)
     return event
@@ -198,11 +230,9 @@ def _checked_id(event_id: bytes | None) -> bytes:
     return event_id
 
 
-def _decrypt(
-    event: Event, subject: str, value: bytes, headers: Headers, keys: SubjectKeys | None
-) -> None:
-    data = None if keys is None else keys.decrypt(subject, event.event_id, value)
-    if keys is None or data is None:
+def _decrypt(event: Event, subject: str, value: bytes, headers: Headers, keys: SubjectKeys) -> None:
+    data = keys.decrypt(subject, event.event_id, value)
+    if data is None:
         event.data = ERASED
         event._types = None  # noqa: SLF001
         return

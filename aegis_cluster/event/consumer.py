@@ -25,12 +25,13 @@ from aegis_cluster.client.connection.retries import RESTART_BACKOFF
 from aegis_cluster.client.delivery import AsyncItemIterator
 from aegis_cluster.client.fixed_arguments import copies_args, shallow_copy
 from aegis_cluster.client.subscriptions.definitions import Selection
+from aegis_cluster.client.subscriptions.descriptions import ordered_by_default
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig, lose, put_back
 from aegis_cluster.errors import AegisError, CorruptRecord, OffsetOutOfRange
 from aegis_cluster.event.consumer_checks import ConsumerChecks
-from aegis_cluster.event.model import Event
+from aegis_cluster.event.model import Event, SealedEvent
 from aegis_cluster.host import python_internals
-from aegis_cluster.wire.event_frames import decode_annotation
+from aegis_cluster.wire.event_frames import versions_in
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
@@ -54,7 +55,7 @@ class _PrefetchedEvent(NamedTuple):
     record: Record
 
 
-class LeasedEvent(Event):
+class LeasedEvent(SealedEvent):
     """An event that this consumer may handle until its lock ends; see `LeasedMessage`."""
 
     __slots__ = ("message",)
@@ -64,9 +65,7 @@ class LeasedEvent(Event):
     @classmethod
     def of(cls, event: Event, message: LeasedMessage) -> Self:
         """Create it from an event and the message that was delivered for it."""
-        leased = cls.__new__(cls)
-        for name in Event.__slots__:
-            setattr(leased, name, getattr(event, name, ()))
+        leased = cls.sharing(event)
         leased.message = message
         return leased
 
@@ -93,7 +92,7 @@ class LeasedEvent(Event):
         await self.message.nack(delay, reason=reason, retry=retry, timeout=timeout)
 
     async def park(self, reason: str = "", *, timeout: Timeout = None) -> None:
-        """Put the event aside for manual inspection."""
+        """Put the event aside. Its stream waits until it is replayed or dismissed."""
         await self.message.park(reason, timeout=timeout)
 
     async def extend(self, *, timeout: Timeout = None) -> None:
@@ -118,7 +117,7 @@ class EventConsumer:
         keep: str | None = None,
     ) -> None:
         self.subscription: PersistentSubscription = store.engine.persistent_subscription(
-            store.topic, name, config
+            store.topic, name, ordered_by_default(config)
         )
         self.subscription.default_config = PersistentConfig(ordered=True)
         self.subscription.selection = Selection(str(chosen), keep)
@@ -234,8 +233,8 @@ class EventConsumer:
                 else:
                     others.append(message)
             unreadable = None
-            await self._checks.before_settling(events, _messages(events), has_others=bool(others))
             if others:
+                await self._checks.before_skipping()
                 with contextlib.suppress(AegisError):  # the next consumer that gets them retries
                     await self.subscription.ack(others)
         except BaseException as error:
@@ -280,8 +279,7 @@ class EventConsumer:
 
 
 def _stored(batch: RecordColumns) -> Iterator[_PrefetchedEvent]:
-    placed = decode_annotation(batch.annotation)
-    versions = [(events.stream, events.first + n) for events in placed for n in range(events.count)]
+    versions = versions_in(batch.annotation)
     for record in batch.records():
         yield _PrefetchedEvent(*versions[record.offset - batch.base_offset], record)
 

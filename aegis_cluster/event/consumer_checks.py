@@ -1,14 +1,12 @@
-"""Keeps a persistent subscription from going on without events in silence.
+"""Keeps consumers with different selections out of one persistent subscription.
 
 A consumer acknowledges the events that it does not select, so all must select the same. Its name
-begins with a digest of its selection. And the server parks an event after `max_deliveries`, even
-if the attempts have ended with crashes and no consumer has seen an error.
+begins with a digest of its selection.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Sequence
 from contextlib import suppress
@@ -19,14 +17,11 @@ from aegis_cluster.errors import AegisError, ConfigError, Forbidden, Subscriptio
 
 if TYPE_CHECKING:
     from aegis_cluster.client.subscriptions.descriptions import SubscriptionConsumer
-    from aegis_cluster.client.subscriptions.persistent import LeasedMessage, PersistentSubscription
-    from aegis_cluster.event.model import Event
+    from aegis_cluster.client.subscriptions.persistent import PersistentSubscription
 
 CHECK_INTERVAL_S: Final = 1.0
 CHECK_TIMEOUT_S: Final = 1.0
 _PREFIX: Final = "events-"
-
-log = logging.getLogger(__name__)
 
 
 class ConsumerChecks:
@@ -34,7 +29,6 @@ class ConsumerChecks:
         digest = blake2b(selection.encode(), digest_size=4).hexdigest()
         subscription.consumer_prefix = f"{_PREFIX}{digest}-"
         self._subscription = subscription
-        self._parked = 0
         self._next_check = -math.inf
 
     async def before_joining(self) -> None:
@@ -49,31 +43,16 @@ class ConsumerChecks:
                         raise self._conflict(rival)
                 await asyncio.sleep(CHECK_INTERVAL_S)
 
-    async def before_settling(
-        self, events: Sequence[Event], messages: Sequence[LeasedMessage], *, has_others: bool
-    ) -> None:
-        """Warn before the program gets these events.
-
-        has_others: events outside the selection are about to be acknowledged.
-        """
-        for event, message in zip(events, messages, strict=True):
-            if message.delivery_count > 1 and message.is_last_attempt:
-                log.warning(
-                    "Subscription %s delivers version %s of %r for the last time. If that fails"
-                    " too, the stream goes on without it. With max_deliveries=None it would wait.",
-                    self._subscription.name,
-                    event.version,
-                    event.aggregate_id,
-                )
+    async def before_skipping(self) -> None:
+        """Raise `ConfigError` if a consumer with another selection has started meanwhile."""
         now = asyncio.get_running_loop().time()
-        if now < self._next_check or not (has_others or any(event.version for event in events)):
+        if now < self._next_check:
             return
         self._next_check = now + CHECK_INTERVAL_S
         try:
             description = await self._subscription.describe(timeout=CHECK_TIMEOUT_S)
         except AegisError:  # the next check finds the same
             return
-        self._warn_of_parked(description.parked)
         for rival in self._rivals(description.consumers):  # it has started at the same time
             raise self._conflict(rival)
 
@@ -89,17 +68,3 @@ class ConsumerChecks:
             " each its own name. If this is a new version, stop the old one first.",
             key="name",
         )
-
-    def _warn_of_parked(self, parked: int) -> None:
-        subscription = self._subscription
-        if parked > self._parked:
-            log.warning(
-                "Subscription %s has parked events (%d), and delivers the later events of their"
-                " streams without them. `aegis queue parked %s %s` lists them, and `aegis queue"
-                " replay` delivers them again.",
-                subscription.name,
-                parked,
-                subscription.topic,
-                subscription.name,
-            )
-        self._parked = parked

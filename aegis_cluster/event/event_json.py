@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 
 from aegis_cluster.client.message_json import is_wrapped, jsonable, unwrapped
 from aegis_cluster.errors import Misuse
-from aegis_cluster.event.model import Event
+from aegis_cluster.event.model import Event, is_sealed
 from aegis_cluster.event.subjects import ERASED
 from aegis_cluster.wire import exact_json
 
@@ -32,7 +32,7 @@ class NewEvent(Struct, forbid_unknown_fields=True):
     id: UUID | None = None
     event_type: str | None = None
     event_id: str | None = None
-    data_as: Literal["base64", "erased"] | None = None
+    data_as: Literal["base64", "erased", "encrypted"] | None = None
     data_base64: bytes | None = None
     types: dict[str, Any] | None = None
     metadata_types: dict[str, Any] | None = None
@@ -44,20 +44,21 @@ class NewEvent(Struct, forbid_unknown_fields=True):
     offset: Any = None
 
 
-def shown(data: Any) -> Any:
-    """Data as JSON."""
-    return {"erased": True} if data is ERASED else jsonable(data)
+def hidden_as(event: Event) -> str | None:
+    """Return why an event's data cannot be shown, if that is so."""
+    return "encrypted" if is_sealed(event) else "erased" if event.data is ERASED else None
 
 
 def event_to_json(event: Event) -> dict[str, Any]:
     """All fields of an event that was read."""
-    data = event.data
+    hidden = hidden_as(event)
+    data = {hidden: True} if hidden else event.data
     fields = {
         "aggregate_id": event.aggregate_id,
         "version": event.version,
         "event_type": event.event_type,
-        "data": shown(data),
-        "data_as": "erased" if data is ERASED else "base64" if isinstance(data, bytes) else None,
+        "data": jsonable(data),
+        "data_as": "base64" if isinstance(data, bytes) else hidden,
         "metadata": event.metadata,
         "event_id": str(event.event_id),
         "timestamp": None if event.timestamp is None else event.timestamp.isoformat(),
@@ -103,7 +104,7 @@ def event_from_json(fields: Any, default_id: UUID | None = None) -> Event:
 
 
 def _data(new: NewEvent) -> Any:
-    if new.data_as == "erased":
+    if new.data_as in ("erased", "encrypted"):
         raise ValueError("has data that was erased or is encrypted, so there is nothing to append")
     if new.data_base64 is not None:
         if new.data is not None:

@@ -26,7 +26,7 @@ from aegis_cluster.event.aggregate import AggregateRoot
 from aegis_cluster.event.model import Event
 
 if TYPE_CHECKING:
-    from aegis_cluster.event.log import Upcaster
+    from aegis_cluster.event.reading import Upcaster
 
 ADOPTIONS_STREAM: Final = "$fingerprints"
 """The stream whose settings have an event for each legacy digest. No application may use this

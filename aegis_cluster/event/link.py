@@ -123,7 +123,6 @@ class EventStoreClient:
         self._frames = FrameDecoder()
         self._tasks = Tasks()
         self._warning = RepeatedWarning(log_)
-        self._has_warned_of_ids = False
 
     # ---- appends
 
@@ -180,20 +179,7 @@ class EventStoreClient:
         if isinstance(answer, StreamHeld):
             raise answer
         self._note(answer.stamp)
-        if answer.known and not any(call.may_be_stored for call in group.calls):
-            self._warn_of_reused_ids(part.streams[0].stream)
         return answer
-
-    def _warn_of_reused_ids(self, stream: str) -> None:
-        """Warn only once, because a program may repeat its appends on purpose."""
-        if not self._has_warned_of_ids:
-            self._has_warned_of_ids = True
-            log_.warning(
-                "An append to %r stored nothing, because events with the same IDs were appended"
-                " before. That holds even if their data differs, or the stream was deleted since."
-                " Unless this was a retry, make new Event objects with new IDs.",
-                stream,
-            )
 
     def _note_refusal(self, error: AegisError, append: Append) -> None:
         """An application that gets a conflict has learned of the other event."""

@@ -5,24 +5,23 @@ The murmur2 hash of a stream's name chooses its partition. The topic is created 
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.acl_advice import with_acl_hint
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.topics import TopicConfig, create_named_topic
-from aegis_cluster.client.user_functions import call_sync, is_async, keep_result
-from aegis_cluster.errors import Forbidden, InvalidTopic, Misuse
+from aegis_cluster.client.user_functions import is_async
+from aegis_cluster.errors import ConfigError, Forbidden, InvalidTopic, Misuse
 from aegis_cluster.event.append_queue import AppendQueue
-from aegis_cluster.event.codec import events_of, from_record
+from aegis_cluster.event.codec import from_record
 from aegis_cluster.event.link import EventStoreClient
-from aegis_cluster.event.model import Event, StreamInfo, copy_event
+from aegis_cluster.event.model import Event, StreamInfo
 from aegis_cluster.event.names import check_stream, is_prefix
-from aegis_cluster.event.subjects import cached
+from aegis_cluster.event.reading import Reading, Upcaster, upcast
 from aegis_cluster.limits import KIB, MIB
 from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.descriptions import EVENT_STORE
@@ -39,17 +38,11 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.events import StreamRead
     from aegis_cluster.wire.records import Record, RecordColumns
 
-    Upcaster: TypeAlias = Callable[[Event], Event]
-
 TOPIC: Final = "events"
 PARTITIONS: Final = 8
-UPCASTS_MAX: Final = 20
-"""The number of upcasters that may run for one event."""
 SCAN_EVENT_BYTES: Final = 1_024
 SCAN_BYTES_MIN: Final = 64 * KIB
 SCAN_BYTES_MAX: Final = 1 * MIB
-
-log = logging.getLogger(__name__)
 
 
 class EventLog:
@@ -72,9 +65,17 @@ class EventLog:
         self._engine = arguments.engine(engine, "EventStore")
         self._topic = topic
         self._partitions = partitions
-        self._is_compared = partitions == PARTITIONS
-        if self.upcasters:
-            self._engine.session.upcasters[topic] = self.upcasters
+        if self.upcasters or subject_keys is not None:
+            readings = self._engine.session.event_readings
+            earlier = readings.get(topic, Reading())
+            readings[topic] = Reading(
+                self.upcasters or earlier.upcasters, subject_keys or earlier.keys
+            )
+
+    @property
+    def reading(self) -> Reading:
+        """The upcasters and keys. It is for this package."""
+        return Reading(self.upcasters, self.subject_keys)
 
     @property
     def topic(self) -> str:
@@ -281,9 +282,7 @@ class EventLog:
 
         Raises the errors of `decode`.
         """
-        with cached(self.subject_keys):
-            events = events_of(partition, batch, wanted, self.subject_keys)
-        return [upcast(event, self.upcasters) for event in events] if self.upcasters else events
+        return self.reading.events(partition, batch, wanted)
 
     # ---- the topic
 
@@ -337,45 +336,13 @@ class EventLog:
                 f"Topic {self._topic!r} is of kind {info.settings.kind!r}, not {EVENT_STORE!r}, so"
                 " it cannot hold streams of events. Use another topic."
             )
-        if not self._is_compared and len(info.partitions) != self._partitions:
-            log.warning(
-                "The event store %s exists, and keeps its %d partitions instead of %d. Leave"
-                " partitions= out, or use another topic.",
-                *(self._topic, len(info.partitions), self._partitions),
+        if self._partitions not in (PARTITIONS, len(info.partitions)):
+            raise ConfigError(
+                f"The event store {self._topic} has {len(info.partitions)} partitions, and cannot"
+                f" get {self._partitions}. Leave partitions= out, or use another topic.",
+                key="partitions",
             )
-        self._is_compared = True
         return info
-
-
-def upcast(event: Event, upcasters: Mapping[str, Upcaster]) -> Event:
-    """Return the current form of a stored event. Raises `Misuse`, and what an upcaster raises."""
-    for _ in range(UPCASTS_MAX):
-        upcaster = upcasters.get(event.event_type)
-        if upcaster is None:
-            return event
-        before = event.event_type
-        stored = event
-        subject = stored.subject
-        earlier = getattr(stored, "_upcast_from", ())
-        try:
-            event = call_sync(keep_result, upcaster, event)
-        except Exception as error:
-            place = f"version {stored.version} of stream {stored.aggregate_id!r}"
-            error.add_note(f"The upcaster of {before!r} failed at {place}.")
-            raise
-        if not isinstance(event, Event):
-            raise Misuse(f"The upcaster of {before!r} returned no event.")
-        is_new = event is not stored
-        event = copy_event(event)  # the upcaster may give one object to many events
-        event._upcast_from = (*earlier, before)  # noqa: SLF001
-        if is_new:
-            event.take_place_of(stored)
-        event.subject = subject or event.subject
-        if event.event_type == before:
-            return event
-        # The declared field types were those of the old event type.
-        event._types = None  # noqa: SLF001
-    raise Misuse(f"The upcasters of {event.event_type!r} form a cycle. Remove one of them.")
 
 
 def optional_non_negative(name: str, value: Any) -> int | None:

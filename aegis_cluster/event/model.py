@@ -5,15 +5,16 @@ from __future__ import annotations
 import os
 import uuid
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.text.attribute_hints import MistakenAttribute
 from aegis_cluster.client.message import from_ms
-from aegis_cluster.errors import Misuse
+from aegis_cluster.errors import Misuse, SubjectKeyMissing
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.event_frames import ANY, EXISTS, NO_STREAM
 from aegis_cluster.wire.payload import (
@@ -200,13 +201,56 @@ class Event:
 
     def _values(self) -> tuple[Any, ...]:
         return (
-            self.event_id, self.event_type, self.data, self.metadata, self.version,
+            self.event_id, self.event_type, _shown_data(self), self.metadata, self.version,
             self.aggregate_id,
         )  # fmt: skip
 
     def __repr__(self) -> str:
         where = "" if self.version is None else f", {self.aggregate_id!r} version {self.version}"
-        return f"Event({self.event_type!r}, {self.data!r}{where})"
+        return f"Event({self.event_type!r}, {_shown_data(self)!r}{where})"
+
+
+class SealedEvent(Event):
+    """An event that may lack its `data`, because it was read without its subject's key."""
+
+    __slots__ = ()
+
+    @classmethod
+    def sharing(cls, event: Event) -> Self:
+        """Return an event of this class that shares all that the given one has."""
+        made = cls.__new__(cls)
+        for name in Event.__slots__:
+            with suppress(AttributeError):
+                setattr(made, name, object.__getattribute__(event, name))
+        return made
+
+    def __copy__(self) -> Self:
+        return self.sharing(self)
+
+    if not TYPE_CHECKING:  # type checkers would accept any name
+
+        def __getattr__(self, name: str) -> Any:
+            if name not in ("data", "_types"):
+                return object.__getattribute__(self, name)
+            raise SubjectKeyMissing(
+                f"Version {self.version} of {self.aggregate_id!r} is encrypted with the key of the"
+                f" subject {self.subject!r}. Read it with the application's store:"
+                " EventStore(…, subject_keys=SubjectKeys(…)), or --store in a command.",
+                subject=self.subject,
+            )
+
+
+def is_sealed(event: Event) -> bool:
+    """Whether an event's data is encrypted, and its reader has no keys."""
+    try:
+        object.__getattribute__(event, "data")
+    except AttributeError:
+        return True
+    return False
+
+
+def _shown_data(event: Event) -> Any:
+    return ... if is_sealed(event) else event.data
 
 
 class OwnedEvents(list[Event]):
@@ -225,7 +269,8 @@ def copy_event(event: Event) -> Event:
         duplicate = copy(event)
     else:
         return event  # the caller refuses it
-    duplicate.data = copy_value(event.data)
+    if event.subject is None or not is_sealed(event):
+        duplicate.data = copy_value(event.data)
     duplicate.metadata = copy_value(event.metadata)
     return duplicate
 

@@ -167,6 +167,8 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         self._projection = projection
         self._builtin = self._target if isinstance(self._target, BuiltinTarget) else None
         self._on_error = on_error
+        self._accepts_late_start = False
+        """Whether the user has accepted that the store's oldest events are gone."""
         self._is_compared = False
         """Whether the start has looked for edits. Only it may rebuild, or two running versions
         would take turns."""
@@ -190,7 +192,6 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
             store,
             projection,
             self._target,
-            self._warning,
             on_error=on_error,
             rules=EditRules(projection, on_edit, [keep] if isinstance(keep, str) else [*keep]),
         )
@@ -353,13 +354,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
     async def rebuild(self, progress: Progress | None = None) -> int:
         """Create the tables again, and apply all events; see `catch_up`. In PostgreSQL, the old
         tables answer until the new ones are complete."""
-        stored = await self._calls.retrying(self._target.progress, self._projection.name)
-        if stored and await self._continuity.lacks_applied_events(Checkpoint.of(stored[1])):
-            log.warning(
-                "Projection %r is rebuilt without the events that the store %s has lost. Their"
-                " results cannot come back.",
-                self._projection.name, self._store.topic,
-            )  # fmt: skip
+        self._accepts_late_start = True
         await self._calls.retrying(partial(self._writer.begin, force=True))
         return await self.catch_up(progress)
 
@@ -367,12 +362,13 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         """Keep the tables although the store has lost events, and continue with the oldest event
         that was appended after theirs. Raises `OffsetOutOfRange` if that is unknown."""
         await self._require_revision()
+        self._accepts_late_start = True
         begin = self._writer.checkpoint
         status = await self._continuity.status(begin)
         if status.next is None:
             raise self._continuity.loss_error(status)
         if status.reason:
-            log.warning("Projection %r goes on. %s", self._projection.name, status.reason)
+            log.info("Projection %r goes on. %s", self._projection.name, status.reason)
             await self._calls.retrying(self._writer.apply, [], begin, status.next)
 
     def _current_report(self) -> Report:
@@ -415,7 +411,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
                     await (retry_transient(switch) if live else switch())
                 await self._subscribe(progress, ends, live=live)
             except TargetWentBack:
-                log.warning("The target of projection %r has lost its last rebuild.", name)
+                log.info("The target of projection %r has lost its last rebuild.", name)
                 continue
             except _Closed:
                 pass
@@ -454,7 +450,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         types = self._projection.event_types
         is_done = False
         while not is_done:
-            await (retry_transient(self._warn_of_expired) if live else self._warn_of_expired())
+            await (retry_transient(self._check_start) if live else self._check_start())
             begin = self._writer.checkpoint
             try:
                 async with self._store.subscribe(
@@ -589,13 +585,12 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
             return Misuse(refusal) if refusal else None
         return await self._continuity.objection(stored)
 
-    async def _warn_of_expired(self) -> None:
+    async def _check_start(self) -> None:
         self._reads = await self._continuity.partitions()
-        if await self._continuity.has_lost({*self._reads} - self._writer.checkpoint.points.keys()):
-            log.warning(
-                "Projection %r lacks the oldest events of %s, which retention has removed.",
-                self._projection.name, self._store.topic,
-            )  # fmt: skip
+        if not (self._writer.checkpoint.points or self._accepts_late_start) and (
+            refusal := await self._continuity.refusal_to_begin()
+        ):
+            raise OffsetOutOfRange(refusal)
 
 
 class ProjectionService(Service):

@@ -12,8 +12,7 @@ from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.errors import SubjectKeyMissing
 from aegis_cluster.event.aggregate import AggregateRoot
 from aegis_cluster.event.aggregate_history import (
-    PACKED_SNAPSHOT_TYPE,
-    SNAPSHOT_TYPE,
+    SNAPSHOT_TYPES,
     definition_of,
     edit_refusal,
     incomplete_history,
@@ -148,7 +147,7 @@ class SnapshotPlanner(Planner):
 
     async def _newest_definition(self, stream: str, deadline: float) -> Definition | None:
         events = [e async for e in self._store.settings_events(stream, SETTINGS_SEARCHED, deadline)]
-        snapshots = (e for e in events if e.event_type in (SNAPSHOT_TYPE, PACKED_SNAPSHOT_TYPE))
+        snapshots = (e for e in events if e.event_type in SNAPSHOT_TYPES)
         return next((event.data for event in snapshots if event.data), None)
 
     def _changes(self, saved: Definition) -> tuple[str, ...]:

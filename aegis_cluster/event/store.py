@@ -37,7 +37,6 @@ from aegis_cluster.event.aggregate_history import (
     definition_of,
     edit_refusal,
     incomplete_history,
-    warn_of_missing_subject,
 )
 from aegis_cluster.event.aggregate_loader import AggregateLoader
 from aegis_cluster.event.append_group import Write
@@ -60,7 +59,7 @@ from aegis_cluster.event.store_arguments import (
     frozen_outgoing,
 )
 from aegis_cluster.event.subscription import EventSubscription, Position
-from aegis_cluster.event.upcaster_notes import UPCASTERS_STREAM, upcast_types, upcasters_note
+from aegis_cluster.event.upcaster_notes import upcast_types, upcasters_note
 from aegis_cluster.limits import STREAMS_PER_APPEND_MAX
 from aegis_cluster.wire.copies import copy_value
 from aegis_cluster.wire.event_frames import (
@@ -70,6 +69,7 @@ from aegis_cluster.wire.event_frames import (
     MAX_COUNT,
     SETTINGS_PREFIX,
     TOMBSTONE,
+    UPCASTERS_STREAM,
 )
 from aegis_cluster.wire.messages.events import StreamAppend
 from aegis_cluster.wire.partitioner import partition_for
@@ -78,7 +78,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.subscriptions.persistent import PersistentConfig
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.event.log import Upcaster
+    from aegis_cluster.event.reading import Upcaster
     from aegis_cluster.event.subjects import SubjectKeys
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -101,8 +101,8 @@ class EventStore(EventLog):
     """Appends, reads and subscribes to streams of events, which are stored in one topic of an
     engine. Belongs to the engine's event loop.
 
-    topic: created on first use, with `partitions` partitions. An existing topic keeps its number of
-        partitions.
+    topic: created on first use, with `partitions` partitions. A number that an existing topic
+        does not have raises `ConfigError`.
     upcasters: by event type, a function that turns a stored event into its current form. If it
         changes the type, the upcaster of the new type runs next.
     snapshot_every: `save` stores a snapshot of an aggregate each time its stream has grown by this
@@ -126,8 +126,6 @@ class EventStore(EventLog):
             engine, topic, partitions=partitions, upcasters=upcasters, subject_keys=subject_keys
         )
         self._snapshot_every = snapshot_every
-        self._unencrypted: set[type] = set()
-        """The aggregates of whose snapshots it has warned."""
         self.loader = AggregateLoader(self, partial(self._append_note, ADOPTIONS_STREAM))
         """Finds the snapshots and events of aggregates. It is for this package."""
 
@@ -152,8 +150,8 @@ class EventStore(EventLog):
         """Append events to a stream, all of them or none. They get the next versions of the stream.
 
         expected_version: the version of the stream's last event, or an `ExpectedVersion`. An append
-            of events with the same ids stores nothing and returns the first result, as long as the
-            events are among the newest 65,536 of the partition.
+            of the same events stores nothing and returns the first result, as long as they are
+            among the newest 65,536 of the partition. Other data raises `InvalidBatch`.
         publish: messages, also for later, that commit together with the events; a repeated append
             does not publish them again.
 
@@ -527,8 +525,6 @@ class EventStore(EventLog):
         every = self._snapshot_every
         if every is None:
             return
-        if self.subject_keys is not None:
-            warn_of_missing_subject(aggregate, events, self._unencrypted)
         if (done.version + 1) // every > done.first_version // every:
             try:
                 await self._snapshot_from_events(done.stream, aggregate, events, timeout)
@@ -580,8 +576,8 @@ class EventStore(EventLog):
         self, stream: str, frozen: FrozenAggregate, history: AggregateHistory, deadline: float
     ) -> None:
         definition = definition_of(self.loader.inputs_of(frozen.kind), history.snapshot)
-        subjects = None if self.subject_keys is None else history.subjects
-        event = frozen.event(definition, subjects)
+        frozen = frozen._replace(subjects=frozen.subjects | history.subjects)
+        event = frozen.event(definition, self.subject_keys)
         records = to_rows(SETTINGS_PREFIX + stream, [event], self.subject_keys)
         head = await self._head(stream, deadline)
         if frozen.version < head.before:

@@ -8,10 +8,11 @@ new key.
 
 from __future__ import annotations
 
-import logging
+import hashlib
+import hmac
 import secrets
 import threading
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from uuid import UUID
 
 NONCE_BYTES: Final = 12
+CHECKSUM_BYTES: Final = 8
 KEY_BITS: Final = 256
 _SHARE_KEYS: Final = (
     "All machines need the same keys: give them SubjectKeys('postgresql://…'), and move existing"
@@ -35,12 +37,9 @@ _DESTROY: Final = (
     "INSERT INTO {table} VALUES (?, NULL) ON CONFLICT (subject) DO UPDATE SET secret = NULL"
 )
 
-log = logging.getLogger(__name__)
-
 
 class Erased:
-    """Stands for data that cannot be decrypted, because its subject's key was destroyed or the
-    `EventStore` has no `subject_keys`."""
+    """Stands for data that cannot be decrypted, because its subject's key was destroyed."""
 
     def get(self, _name: str, default: Any = None) -> Any:
         """Return `default`, as an empty mapping does, so that `apply` methods can read fields."""
@@ -89,15 +88,19 @@ class SubjectKeys:
             return "missing"
         return "destroyed" if rows[0][0] is None else "present"
 
-    def destroy(self, subject: str) -> None:
-        """Erase a subject: overwrite its key, and never create another one."""
+    def destroy(self, subject: str, *, missing_ok: bool = False) -> None:
+        """Erase a subject: overwrite its key, and never create another one.
+
+        Raises `SubjectKeyMissing` if this place has never had any key, since the keys are then
+        likely to be elsewhere; with `missing_ok`, it does not.
+        """
         with self._lock:
-            if self.status(subject) == "missing":
-                log.warning(
-                    "%s had no key of the subject %r. If its events were encrypted with keys in"
-                    " another place, they stay readable until the key is destroyed there.",
-                    self._table.name,
-                    subject,
+            if not (missing_ok or self._table.execute("SELECT 1 FROM {table} LIMIT 1")):
+                raise SubjectKeyMissing(
+                    f"The subject {subject!r} is not erased, because {self._table.name} has no keys"
+                    " at all. Give SubjectKeys the place that the EventStore uses. If no event has"
+                    " had a subject yet, pass missing_ok=True.",
+                    subject=subject,
                 )
             self._table.execute(_DESTROY, subject)
 
@@ -124,35 +127,32 @@ class SubjectKeys:
     def encrypt(self, subject: str, event_id: UUID, data: bytes) -> bytes:
         """Encrypt data with the subject's key, which is created if necessary. Raises
         `SubjectErased`."""
-        with self._lock, self.cached():
-            if self.status(subject) == "missing":
-                self._table.execute(_INSERT, subject, self._cipher.generate_key(KEY_BITS))
-            key = self._key(subject)
-        if key is None:
-            raise SubjectErased(
-                f"The key of subject {subject!r} was destroyed; nothing more is stored about it.",
-                subject=subject,
-            )
-        nonce = secrets.token_bytes(NONCE_BYTES)
-        sealed: bytes = self._cipher(key).encrypt(nonce, data, _bound_to(subject, event_id))
-        return nonce + sealed
+        return self._sealed(self._writing_key(subject), data, _bound_to(subject, event_id))
 
     def decrypt(self, subject: str, event_id: UUID, data: bytes) -> bytes | None:
         """The decrypted data; None if the key is destroyed. Raises `SubjectKeyMissing`,
         `CorruptRecord`."""
-        key = self._key(subject)
-        if key is None:
+        if (key := self._key(subject)) is None:
             return None
-        nonce = data[:NONCE_BYTES]
-        sealed = data[NONCE_BYTES:]
-        try:
-            plain: bytes = self._cipher(key).decrypt(nonce, sealed, _bound_to(subject, event_id))
-        except Exception as error:
-            raise CorruptRecord(
-                f"The data of event {event_id} does not fit the key of subject {subject!r} in"
-                f" {self._table.name}. {_SHARE_KEYS}"
-            ) from error
-        return plain
+        return self._opened(key, data, _bound_to(subject, event_id), f"event {event_id}")
+
+    def checksum(self, subject: str, event_id: UUID, data: bytes) -> bytes:
+        """Return a checksum that tells nothing without the key. It is for this package."""
+        key = _derived_key(b"checksum", [self._writing_key(subject)])
+        return hmac.digest(key, event_id.bytes + data, "sha256")[:CHECKSUM_BYTES]
+
+    def encrypt_jointly(self, subjects: Collection[str], data: bytes) -> bytes:
+        """Encrypt data so that the erasure of any of these subjects erases it. It is for this
+        package. Raises `SubjectErased`."""
+        keys = [*map(self._writing_key, sorted(subjects))]
+        return self._sealed(_derived_key(b"joint", keys), data, b"")
+
+    def decrypt_jointly(self, subjects: Collection[str], data: bytes) -> bytes | None:
+        """Undo `encrypt_jointly`, as `decrypt` does. It is for this package."""
+        keys = [key for subject in sorted(subjects) if (key := self._key(subject))]
+        if len(keys) < len(subjects):
+            return None
+        return self._opened(_derived_key(b"joint", keys), data, b"", "a snapshot")
 
     def require(self, subject: str) -> bool:
         """Whether a subject that has events still has its key. Raises `SubjectKeyMissing` unless
@@ -175,6 +175,34 @@ class SubjectKeys:
             finally:
                 self._cache = outer
 
+    def _sealed(self, key: bytes, data: bytes, bound_to: bytes) -> bytes:
+        nonce = secrets.token_bytes(NONCE_BYTES)
+        sealed: bytes = self._cipher(key).encrypt(nonce, data, bound_to)
+        return nonce + sealed
+
+    def _opened(self, key: bytes, data: bytes, bound_to: bytes, what: str) -> bytes:
+        nonce = data[:NONCE_BYTES]
+        try:
+            plain: bytes = self._cipher(key).decrypt(nonce, data[NONCE_BYTES:], bound_to)
+        except Exception as error:
+            raise CorruptRecord(
+                f"The data of {what} does not fit the key of its subject in {self._table.name}."
+                f" {_SHARE_KEYS}"
+            ) from error
+        return plain
+
+    def _writing_key(self, subject: str) -> bytes:
+        with self.cached():
+            if self.status(subject) == "missing":
+                self._table.execute(_INSERT, subject, self._cipher.generate_key(KEY_BITS))
+            key = self._key(subject)
+        if key is None:
+            raise SubjectErased(
+                f"The key of subject {subject!r} was destroyed; nothing more is stored about it.",
+                subject=subject,
+            )
+        return key
+
     def _key(self, subject: str) -> bytes | None:
         if not (rows := self._rows(subject)):
             raise SubjectKeyMissing(
@@ -195,6 +223,10 @@ class SubjectKeys:
 
 def cached(keys: SubjectKeys | None) -> AbstractContextManager[None]:
     return nullcontext() if keys is None else keys.cached()
+
+
+def _derived_key(purpose: bytes, keys: list[bytes]) -> bytes:
+    return hashlib.sha256(purpose + b"".join(keys)).digest()
 
 
 def _bound_to(subject: str, event_id: UUID) -> bytes:

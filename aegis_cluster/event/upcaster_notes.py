@@ -8,15 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from aegis_cluster.event.model import Event
+from aegis_cluster.wire.event_frames import UPCASTERS_STREAM
 
 if TYPE_CHECKING:
     from aegis_cluster.event.log import EventLog
-
-UPCASTERS_STREAM: Final = "$upcasters"
-"""The stream whose settings have the record. No application may use this name."""
 
 
 def upcasters_note(types: Iterable[str]) -> Event:

@@ -35,6 +35,8 @@ async def answer(
     on_progress: OnProgress | None,
     take: Callable[[Any], T],
     types: Mapping[str, str] | None = None,
+    *,
+    as_stored: bool = False,
 ) -> tuple[T, list[str]]:
     """Run a query; see `sql.run_query`."""
     arguments.instance(query, str, "query", "give SQL as text")
@@ -44,7 +46,7 @@ async def answer(
         raise Misuse(f"parameters is {parameters!r:.60}; give a list, or a dict of names.")
     check_types(types)
     require("duckdb")
-    source = ClusterSource(session, timeout, on_progress)
+    source = ClusterSource(session, timeout, on_progress, as_stored=as_stored)
 
     def work() -> tuple[T, list[str]]:
         from aegis_cluster.query.sql import run_query  # takes most of a second
@@ -62,6 +64,8 @@ async def table_of(
     timeout: Timeout,
     on_progress: OnProgress | None,
     types: Mapping[str, str] | None,
+    *,
+    as_stored: bool = False,
 ) -> Any:
     """Read a topic into an Arrow table."""
     topic = arguments.name(topic)
@@ -74,7 +78,7 @@ async def table_of(
         raise Misuse('A table has no messages after "latest"; give an earlier start.')
     check_types(types)
     require()
-    source = ClusterSource(session, timeout, on_progress)
+    source = ClusterSource(session, timeout, on_progress, as_stored=as_stored)
 
     def work() -> Any:
         from aegis_cluster.query.bounds import Bounds

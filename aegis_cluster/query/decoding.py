@@ -17,7 +17,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from aegis_cluster.client.message_json import jsonable
-from aegis_cluster.query.events import ENCRYPTED
 from aegis_cluster.query.rows import BinaryColumn
 from aegis_cluster.schemas.declared import ANY, of_envelope
 from aegis_cluster.schemas.decoder import Undecodable, names_a_schema
@@ -60,8 +59,6 @@ class Decoding:
     ) -> tuple[BinaryColumn, list[DeclaredTypes]]:
         rows = part.rows
         values = part.rows.values
-        for _ in (each for each in part.more if each.get("is_encrypted")):
-            losses.undecoded(ENCRYPTED)
         declared = [declared_types([(TYPES_HEADER, header)]) for header in rows.types]
         if self._is_feed:
             declared += of_changes(values.array)

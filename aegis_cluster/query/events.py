@@ -11,24 +11,23 @@ from aegis_cluster.wire.event_frames import (
     SUBJECT_HEADER,
     SYSTEM_PREFIX,
     TYPE_HEADER,
-    decode_annotation,
+    versions_in,
 )
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.records import RecordColumns
 
 COLUMNS: Final = ("stream", "version", "event_type", "event_id", "metadata")
+UPCAST_COLUMNS: Final = frozenset({"event_type", "metadata", "headers"})
+"""Those that an upcaster may change, beside the data."""
 ENCRYPTED: Final = "The data of an event is encrypted."
+OTHER_TYPES: Final = "If it needs no such event, name the others: WHERE event_type IN ('…')."
 
 
 def events_in(batch: RecordColumns) -> list[dict[str, Any] | None]:
     """The values of `COLUMNS` for each record; None for the store's own. It takes encrypted data
     out of the batch."""
-    versions = [
-        (span.stream, span.first + number)
-        for span in decode_annotation(batch.annotation)
-        for number in range(span.count)
-    ]
+    versions = versions_in(batch.annotation)
     events: list[dict[str, Any] | None] = []
     for row, (offset, pairs) in enumerate(zip(batch.offsets, batch.headers, strict=True)):
         (stream, version) = versions[offset - batch.base_offset]

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from functools import partial
 from itertools import compress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -42,6 +43,7 @@ class Records:
         self.info = source.topic(topic)
         self.registry = source.registry
         self.catalog = source.catalog(topic) if self.info.settings.kind == FEED_KIND else None
+        self.events = source.event_reading(self.info) if self.info.settings.holds_events else None
         self.only_tables: Collection[str] = ()
         """The changes of a feed's other tables may be left out."""
         self.ends = dict(sorted(source.offsets(topic).items()))
@@ -71,9 +73,9 @@ class Records:
         chunks = self._source.chunks(self.info, ranges, is_counted=is_counted)
         for partition, offsets, fetched in chunks:
             batches = [each for each in fetched if _may_have(batch_header(each.batch), bounds)]
-            taken: Iterator[tuple[Rows, list[Any]]]
+            taken: Iterable[tuple[Rows, list[Any]]]
             if with_more or settings.holds_events:
-                taken = map(self._with_more, batches)
+                taken = map(partial(self._with_more, partition), batches)
             else:
                 taken = ((rows, []) for rows in rows_of(stored.batch for stored in batches))
             for rows, more in taken:
@@ -99,12 +101,16 @@ class Records:
             if offsets:
                 yield from self.parts({number: offsets}, bounds, is_counted=is_counted)
 
-    def _with_more(self, stored: FetchedBatch) -> tuple[Rows, list[dict[str, Any] | None]]:
+    def _with_more(
+        self, partition: int, stored: FetchedBatch
+    ) -> tuple[Rows, list[dict[str, Any] | None]]:
         batch = decode_columns(stored.batch)
         more: list[dict[str, Any] | None] = [{} for _ in batch.offsets]
         if self.info.settings.holds_events:
             batch.annotation = stored.annotation
             batch.base_offset = batch_header(stored.batch).base_offset
+            if self.events is not None:
+                batch = self.events.current(partition, batch)
             more = events.events_in(batch)
         for each, headers in zip(more, batch.headers, strict=True):
             if each is not None:

@@ -19,6 +19,7 @@ from aegis_cluster.client.user_functions import call, discard_result
 from aegis_cluster.errors import Misuse
 from aegis_cluster.ids import is_internal_topic
 from aegis_cluster.limits import MIB
+from aegis_cluster.query.event_reading import EventReading, event_reading
 from aegis_cluster.schemas.feed_catalog import CatalogReader
 from aegis_cluster.schemas.feed_notes import FeedNotes, feed_notes
 from aegis_cluster.schemas.payloads import Payloads
@@ -59,6 +60,9 @@ class OfTopics(Protocol):
 
     def catalog(self, feed: str) -> Catalog | None: ...
 
+    def event_reading(self, info: TopicInfo) -> EventReading | None:
+        """Return how the application reads an event store; None to read it as it is stored."""
+
     def registry(self, *, is_needed: bool = True) -> Decoder:
         """Return the schema registry's decoder.
 
@@ -89,9 +93,19 @@ class ClusterSource:
     """The cluster, for one query.
 
     timeout: the longest wait for an answer of a node.
+    as_stored: events get neither their upcasters nor their keys.
     """
 
-    def __init__(self, session: Session, timeout: Timeout, on_progress: OnProgress | None) -> None:
+    def __init__(
+        self,
+        session: Session,
+        timeout: Timeout,
+        on_progress: OnProgress | None,
+        *,
+        as_stored: bool,
+    ) -> None:
+        self._session = session
+        self._as_stored = as_stored
         self._cluster = session.cluster
         self._deadline = partial(session.deadline, timeout)
         self._on_progress = on_progress
@@ -160,6 +174,11 @@ class ClusterSource:
     def catalog(self, feed: str) -> Catalog | None:
         found = self._call(lambda: CatalogReader(self._cluster, feed).read(self._deadline()))
         return None if found is None else found.catalog
+
+    def event_reading(self, info: TopicInfo) -> EventReading | None:
+        if self._as_stored:
+            return None
+        return self._call(lambda: event_reading(self._session, info, self._deadline()))
 
     def feed_notes(self, feed: str) -> FeedNotes:
         return self._call(lambda: feed_notes(self._cluster, feed, self._deadline()))

@@ -294,7 +294,12 @@ def _result(
                 records.catalog, of_feeds[name], wanted.names, statement.text
             )
     tables = {
-        name: TopicTable(topics[name], wanted._replace(types=declared, tables=of_feeds[name]))
+        name: TopicTable(
+            topics[name],
+            wanted._replace(
+                types=declared, tables=of_feeds[name], event_types=statement.event_types[name]
+            ),
+        )
         for name, declared in types_by_topic(types, topics).items()
     }
     if TOPICS_TABLE in statement.tables:

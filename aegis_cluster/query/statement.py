@@ -61,6 +61,8 @@ class Statement(NamedTuple):
     """
     of_feeds: dict[str, list[str]]
     """By CDC topic, the values of `source.table = '…'`, if each use of it has such a condition."""
+    event_types: dict[str, list[str]]
+    """By event store, the same for `event_type`."""
 
 
 def parsed(connection: Any, text: str) -> Statement:
@@ -88,6 +90,7 @@ def parsed(connection: Any, text: str) -> Statement:
         ".".join(filter(None, (t["catalog_name"], t["schema_name"], t["table_name"])))
         for t in tables
     ]
+    uses = {name: [t for t, of in zip(tables, names, strict=True) if of == name] for name in names}
     rows = {name.lower() for table in tables for name in (table["table_name"], table["alias"])}
     return Statement(
         text,
@@ -102,7 +105,8 @@ def parsed(connection: Any, text: str) -> Statement:
         binds_elsewhere=any(node.get("class") == "SUBQUERY" for node in nodes)
         or any(map(_OF_SESSION.fullmatch, columns)),
         may_reduce_to_bounds=any(map(_is_position_or_field, nodes)),
-        of_feeds={name: _captured_tables(nodes, tables, name) for name in names},
+        of_feeds={name: _required(["source", "table"], nodes, uses[name]) for name in names},
+        event_types={name: _required(["event_type"], nodes, uses[name]) for name in names},
         functions=frozenset(
             str(node["function"].get("function_name")).lower()
             for node in nodes
@@ -187,23 +191,31 @@ def _is_column_to_time(cast: dict[str, Any]) -> bool:
     return "column_names" in cast["child"] and '"time"' in json.dumps(target).lower()
 
 
-def _captured_tables(nodes: list[Any], tables: list[Any], topic: str) -> list[str]:
+def _required(column: list[str], nodes: list[Any], uses: list[Any]) -> list[str]:
+    """Return the texts to which all uses of a topic limit a column; none if one does not."""
     conditions = {id(node.get("from_table")): node.get("where_clause") for node in nodes}
-    found = [_required_table(conditions.get(id(t))) for t in tables if t["table_name"] == topic]
-    return found if all(found) else []
+    found = [_allowed(column, conditions.get(id(table))) for table in uses]
+    return [text for texts in found for text in texts] if all(found) else []
 
 
-def _required_table(condition: Any) -> str:
+def _allowed(column: list[str], condition: Any) -> list[str]:
     match condition:
         case {"type": "CONJUNCTION_AND", "children": parts}:
-            return max(map(_required_table, parts))
-        case {
-            "type": "COMPARE_EQUAL",
-            "left": {"column_names": ["source", "table"]},
-            "right": {"literal": {"kind": "STRING", "text": str(name)}},
-        }:
-            return name
-    return ""
+            return max(_allowed(column, part) for part in parts)
+        case {"type": "CONJUNCTION_OR", "children": parts}:
+            found = [_allowed(column, part) for part in parts]
+            return [text for texts in found for text in texts] if all(found) else []
+        case {"type": "COMPARE_EQUAL", "left": left, "right": right}:
+            values = [right]
+        case {"type": "COMPARE_IN", "children": [left, *values]}:
+            pass
+        case _:
+            return []
+    literals = [value.get("literal", {}) for value in values]
+    is_fixed = all(literal.get("kind") == "STRING" for literal in literals)
+    return (
+        [it["text"] for it in literals] if is_fixed and left.get("column_names") == column else []
+    )
 
 
 def _is_position_or_field(node: dict[str, Any]) -> bool:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import numpy as np
 import pyarrow as pa
 
-from aegis_cluster.errors import Misuse
+from aegis_cluster.errors import Misuse, SubjectKeyMissing
 from aegis_cluster.limits import MIB
 from aegis_cluster.query import events, remarks
 from aegis_cluster.query.bounds import Bounds
@@ -38,8 +38,10 @@ from aegis_cluster.wire.descriptions import FEED_KIND
 if TYPE_CHECKING:
     from aegis_cluster.client.read.scan import Ranges
     from aegis_cluster.query.records import PartitionRecords
+    from aegis_cluster.query.rows import BinaryColumn
     from aegis_cluster.query.shapes import InferredType, Path
     from aegis_cluster.query.source import Topics
+    from aegis_cluster.schemas.declared import DeclaredTypes
 
 T = TypeVar("T")
 
@@ -53,6 +55,10 @@ ON_REQUEST: Final = {"headers": pa.map_(pa.string(), pa.string()), "payload": pa
 LARGE_OFFSETS: Final = 250_000
 LARGE_BYTES: Final = 128 * MIB
 _OF_EVENTS: Final = dict.fromkeys(events.COLUMNS, pa.string()) | {"version": pa.int64()}
+_GIVE_STORE: Final = (
+    "Create the application's EventStore on this engine first, or give `aegis sql` its --store. To"
+    " read events as they are stored, pass as_stored=True, or --as-stored."
+)
 _SAMPLED_OFFSETS: Final = 32
 _QUICK_ATTEMPTS: Final = 4
 """How often a query with a limit begins again before it learns from all of a large topic."""
@@ -277,6 +283,8 @@ class TopicTable:
                 raise Misuse(f"The query has to name the column {unnamed[0]}, or to have a *.")
             ranges = self._records.within(bounds)
             parts = self._records.parts(ranges, bounds, with_more="headers" in schema.names)
+            if self._records.events is not None:
+                parts = self._unless_unreadable(parts, schema.names)
             for part, arrays in self._checked(parts, fields.values(), losses):
                 batch = self._batch(schema, fields, part, arrays, losses)
                 self._ordered.watch(batch)
@@ -289,6 +297,32 @@ class TopicTable:
             raise
         if ranges == self.ranges and bounds.first_ms is bounds.end_ms is None:
             self._confirmed = version
+
+    def reads_data(self, columns: Iterable[str]) -> bool:
+        """Whether these columns have anything of the payloads."""
+        is_of_data = (name == "payload" or name not in self._reserved for name in columns)
+        return self._wanted.takes_all or any(is_of_data)
+
+    def _unless_unreadable(
+        self, parts: Iterator[PartitionRecords], columns: Collection[str]
+    ) -> Iterator[PartitionRecords]:
+        """Refuse events that would not be read as their application reads them."""
+        assert self._records.events is not None
+        reads_data = self.reads_data(columns)
+        lacks_upcasters = self._records.events.lacks_upcasters
+        if lacks_upcasters and (reads_data or events.UPCAST_COLUMNS & {*columns}):
+            raise Misuse(
+                f"The application has upcasters for {self.name}, which this query would bypass."
+                f" {_GIVE_STORE}"
+            )
+        for part in parts:
+            for event in part.more if reads_data else ():
+                if event["is_encrypted"] and self._wanted.takes(event["event_type"]):
+                    raise SubjectKeyMissing(
+                        f"The query reads the data of {event['event_type']} in {self.name}, which"
+                        f" is encrypted. {events.OTHER_TYPES} {_GIVE_STORE}"
+                    )
+            yield part
 
     @property
     def columns_version(self) -> str:
@@ -341,7 +375,7 @@ class TopicTable:
             return
         fields = self._fields
         version = self._assumed
-        jobs = ((fields.parser, *self._decoding.json(part, losses), part) for part in parts)
+        jobs = ((fields.parser, *self._json(part, losses), part) for part in parts)
         for job, parsed in run(lambda job: job[0].columns(job[1]), jobs):
             parser, values, declared, part = job
             with self._lock:
@@ -356,6 +390,14 @@ class TopicTable:
                 if arrays is None:
                     arrays = fields.columns(names or (), objects, losses)
             yield part, arrays
+
+    def _json(
+        self, part: PartitionRecords, losses: NulledValues
+    ) -> tuple[BinaryColumn, list[DeclaredTypes]]:
+        for event in part.more:
+            if event.get("is_encrypted") and self._wanted.takes(event["event_type"]):
+                losses.undecoded(events.ENCRYPTED)
+        return self._decoding.json(part, losses)
 
     def _column(self, column: Any, part: PartitionRecords, losses: NulledValues) -> Any:
         rows = part.rows

@@ -21,6 +21,7 @@ class WantedColumns(NamedTuple):
     takes_all: also the columns that it does not name.
     may_stop: it has a limit of rows.
     tables: those of a CDC topic that it asks for; none: all.
+    event_types: those of an event store that it asks for; none: all.
     ordered: the names whose values it sorts, or compares by size.
     """
 
@@ -30,6 +31,10 @@ class WantedColumns(NamedTuple):
     may_stop: bool = False
     tables: Collection[str] = ()
     ordered: frozenset[str] = frozenset()
+    event_types: Collection[str] = ()
+
+    def takes(self, event_type: str) -> bool:
+        return not self.event_types or event_type in self.event_types
 
 
 def types_by_topic(types: Mapping[str, str], topics: Collection[str]) -> dict[str, DeclaredTypes]:

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.portal import Blocking
     from aegis_cluster.client.read.subscriber import MessageBatch
     from aegis_cluster.event import EventStore
+    from aegis_cluster.event.stream_source import EventDecoder
     from aegis_cluster.schemas.catalog import Catalog
     from aegis_cluster.wire.records import RecordColumns
 
@@ -141,7 +142,7 @@ def events(
 
     pattern: a stream's name, or the beginning of names and a `*`.
     store: the application's event store, with its topic, upcasters and keys. Without it, the source
-        reads the topic `events`, with the upcasters of the store that the processor's engine has.
+        reads the topic `events`, as the store on the processor's engine does.
 
     The key is the stream. A value is a dict with `stream`, `version`, `event_type`, `event_id`,
     `data` and `metadata`. Event time is the event's time.
@@ -186,15 +187,21 @@ class StoredMessage(NamedTuple):
     event: dict[str, Any]
 
 
-def messages(topic: str) -> SpecialTopic:
-    """Return a source of `StoredMessage`s, each with a key of its own."""
+def messages(topic: str, events: EventDecoder | None = None) -> SpecialTopic:
+    """Return a source of `StoredMessage`s, each with a key of its own.
+
+    events: gives the events of a store their current form.
+    """
 
     def read(batch: MessageBatch) -> Iterator[Read]:
-        for row in stored_messages(batch.partition, batch.columns):
+        columns = batch.columns
+        if events is not None:
+            columns = events.for_views(batch.partition, columns)
+        for row in stored_messages(batch.partition, columns):
             partition, offset, time_ms, *_ = row
             yield Read(offset, f"{partition}/{offset}", row, time_ms)
 
-    return SpecialTopic(topic, read, is_table=True)
+    return SpecialTopic(topic, read, is_table=True, events=events)
 
 
 def stored_messages(partition: int, batch: RecordColumns) -> Iterator[list[Any]]:

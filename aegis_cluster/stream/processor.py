@@ -206,13 +206,14 @@ class StreamProcessor(BackgroundPart):
             self, self.builder.table(step_spec, reader, name or escaped(f"{feed}.{table}"))
         )
 
-    def _view_source(self, source: specs.ViewSource) -> _LiveTable:
+    def _view_source(self, source: specs.ViewSource, view: specs.View) -> _LiveTable:
         if source.table:
             return _live(
                 self._captured(changes(*source), None, missing_ok=source.table == specs.NO_TABLE)
             )
         name = escaped(f"{source.topic}.messages")
-        return _LiveTable(self, self.builder.table(spec.TableOf(), messages(source.topic), name))
+        reader = messages(source.topic, view.decoder_of(source.topic))
+        return _LiveTable(self, self.builder.table(spec.TableOf(), reader, name))
 
     def sql(
         self,
@@ -227,6 +228,7 @@ class StreamProcessor(BackgroundPart):
         source: str | os.PathLike[str] | None = None,
         min_interval: Seconds | None = None,
         replica: str | None = None,
+        store: object = None,
     ) -> Table:
         """Return a table that stays equal to the result of a query. Its rows are dicts. It needs
         the extra `sql`.
@@ -246,6 +248,7 @@ class StreamProcessor(BackgroundPart):
             file. This call asks it about the query. By default, `feed` is the database's name.
         min_interval: while that database computes the view, the shortest time between two queries.
         replica: a standby of that database, if it is PostgreSQL, which then runs these queries.
+        store: the application's `EventStore`, if it reads one that has upcasters.
 
         Raises `ConfigError`, and `SourceUnavailable` if `source` does not answer. In DuckDB's
         dialect, columns are checked by `start`.
@@ -262,6 +265,7 @@ class StreamProcessor(BackgroundPart):
             raise invalid_option("dialect", dialect, '"source" or "duckdb"')
         require("duckdb", *["sqlglot"] * (dialect == "source"))
         from aegis_cluster.stream.views.dialects.choice import view_in_dialect
+        from aegis_cluster.stream.views.event_stores import with_store
 
         interval_ms = 0 if min_interval is None else span_ms(min_interval, "min_interval")
         earlier = {
@@ -276,7 +280,8 @@ class StreamProcessor(BackgroundPart):
                 text = f'View {name}: min_interval and replica need dialect="source".'
                 raise ConfigError(text, key="dialect")
             view.origin.limit_load(interval_ms, replica)
-        tables = [*map(self._view_source, view.sources)]
+        view = with_store(name, view, store, earlier)
+        tables = [self._view_source(source, view) for source in view.sources]
         view = replace(view, inputs=tuple(table.input for table in tables))
         port = self.builder.add("view", view, tuple(table.port for table in tables), name)
         return _LiveTable(self, port, view.key or (specs.GENERATED_KEY,))

@@ -40,6 +40,8 @@ TYPE_HEADER: Final = "event-type"
 ID_HEADER: Final = "event-id"
 METADATA_HEADER: Final = "event-metadata"
 SUBJECT_HEADER: Final = "event-subject"
+CHECKSUM_HEADER: Final = "event-checksum"
+"""A keyed checksum of encrypted data, by which a leader recognises a true retry."""
 """Names of the headers of an event's record. The subject is the person that an event is about."""
 
 ANY: Final = -2
@@ -47,6 +49,8 @@ NO_STREAM: Final = -1
 EXISTS: Final = -4
 """Values that an append may expect instead of a version. They never change."""
 
+UPCASTERS_STREAM: Final = "$upcasters"
+"""The stream whose settings record the types that have upcasters."""
 SYSTEM_PREFIX: Final = "$"
 """Names with this prefix are reserved for the store's own streams."""
 SETTINGS_PREFIX: Final = "$$"
@@ -175,3 +179,9 @@ def _map_of(annotation: Bytes) -> dict[str, Any]:
     if not isinstance(unpacked, dict):
         raise CorruptRecord("An event store's frame has no annotation of ours.")
     return unpacked
+
+
+def versions_in(annotation: bytes) -> list[tuple[str, int]]:
+    """Return the stream and the version at each offset of a batch."""
+    placed = decode_annotation(annotation)
+    return [(events.stream, events.first + n) for events in placed for n in range(events.count)]

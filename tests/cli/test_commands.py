@@ -626,7 +626,8 @@ class TestEvents:
         capsys: pytest.CaptureFixture[str],
     ) -> None:
         class Store:
-            def __init__(self, *_: object) -> None: ...
+            def __init__(self, *_: object) -> None:
+                self.engine, self.upcasters = engine, {}
 
             async def load(self, _stream: str, **_options: object) -> list[Event]:
                 return [Event("Named", ERASED, subject="alice")]

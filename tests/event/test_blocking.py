@@ -42,11 +42,12 @@ def test_a_blocking_consumer_can_extend_nack_ack_and_park_events(tmp_path: Path)
             with pytest.raises(LockLost):
                 again.ack()
             next(consumer).park("not now")
+            assert [parked.reason for parked in consumer.subscription.parked()] == ["not now"]
+            consumer.subscription.dismiss_parked()
             for version in (2, 3):  # events of one stream are delivered one at a time
                 (event,) = consumer.poll(timeout=WAIT_MAX_S)
                 assert event.version == version
                 consumer.ack([event])
-            assert [parked.reason for parked in consumer.subscription.parked()] == ["not now"]
 
 
 def test_a_blocking_projection_catches_up_and_can_be_rebuilt(tmp_path: Path) -> None:

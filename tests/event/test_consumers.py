@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
+from aegis_cluster.broker.subscriptions import dispatcher
 from aegis_cluster.client.subscriptions.persistent import PersistentConfig
 from aegis_cluster.errors import LockLost
 from aegis_cluster.event import Event, EventStore, LeasedEvent
@@ -13,8 +16,6 @@ from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
-
-    import pytest
 
     from tests.event.conftest import Run
 
@@ -240,7 +241,7 @@ def test_a_lost_lock_on_a_filtered_event_does_not_stop_the_consumer(
     async def work(store: EventStore) -> None:
         await store.append("account-1", [Event("Noise"), Event("Paid")])
         async with asyncio.timeout(WAIT_MAX_S):
-            config = PersistentConfig(ack_timeout="10m")
+            config = PersistentConfig(ordered=False, ack_timeout="10m")
             chosen = store.persistent_subscription("all", event_types=["Paid"], config=config)
             async with chosen as consumer:
 
@@ -249,5 +250,53 @@ def test_a_lost_lock_on_a_filtered_event_does_not_stop_the_consumer(
 
                 monkeypatch.setattr(consumer.subscription, "ack", refuse)
                 assert (await anext(consumer)).version == 1
+
+    store_run(work)
+
+
+async def settle_all(consumer, failing=()) -> list[str]:
+    """Take events until none comes, and return the types of those that were acknowledged."""
+    handled = []
+    while events := await consumer.poll(timeout=5):
+        await consumer.nack([event for event in events if event.event_type in failing], 0)
+        good = [event for event in events if event.event_type not in failing]
+        await consumer.ack(good)
+        handled += [event.event_type for event in good]
+    return handled
+
+
+@in_simulated_time
+@pytest.mark.parametrize("options", [{}, {"max_deliveries": 2}, {"limit": 5}], ids=str)
+@pytest.mark.parametrize("resolve", ["replay_parked", "dismiss_parked"])
+def test_a_parked_event_holds_its_stream_and_no_other(store_run, monkeypatch, options, resolve):
+    monkeypatch.setattr(dispatcher, "SUBSCRIPTION_READY_MAX", 5)
+    config = PersistentConfig(**options) if options else None
+
+    async def work(store: EventStore) -> None:
+        await store.append("cart", [Event("Poison"), *(Event(str(n)) for n in range(20))])
+        async with store.persistent_subscription("stock", config=config) as consumer:
+            assert await settle_all(consumer, {"Poison"}) == []
+            await store.append("cart", Event("20"))
+            for number in range(4):
+                await store.append(f"other-{number}", Event("Other"))
+            assert await settle_all(consumer) == ["Other"] * 4
+            await consumer.subscription.update(ack_timeout="20s")  # makes a new dispatcher
+            assert await settle_all(consumer) == []
+            assert await getattr(consumer.subscription, resolve)() == 1
+            first = ["Poison"] * (resolve == "replay_parked")
+            assert await settle_all(consumer) == [*first, *map(str, range(21))]
+
+    store_run(work)
+
+
+@in_simulated_time
+def test_an_event_that_its_consumer_parks_holds_its_stream(store_run):
+    async def work(store: EventStore) -> None:
+        await store.append("cart", [Event("First"), Event("Next")])
+        async with store.persistent_subscription("stock") as consumer:
+            await (await anext(consumer)).park("later")
+            assert await settle_all(consumer) == []
+            await consumer.subscription.replay_parked()
+            assert await settle_all(consumer) == ["First", "Next"]
 
     store_run(work)

@@ -138,17 +138,6 @@ def test_a_snapshot_from_before_an_edit_is_ignored_or_refused(engine):
         store.load_aggregate("a", account(3, keep))
 
 
-@pytest.mark.parametrize("subject", [None, "ann"])
-def test_snapshots_of_personal_events_need_a_subject(engine, tmp_path, caplog, subject):
-    keys = SubjectKeys(tmp_path / "keys.sqlite")
-    store = sync.EventStore(engine, partitions=1, snapshot_every=10, subject_keys=keys)
-    personal = account(1)()
-    personal.subject = subject
-    personal.record(Event("paid", 5, subject="ann"))
-    store.save("a", personal)
-    assert ("snapshots are not encrypted" in caplog.text) == (subject is None)
-
-
 class Order(AggregateRoot):
     def __init__(self):
         self.seen = []

@@ -1,7 +1,6 @@
 """Upcasters, keys and snapshots of an application that changes, and runs on several machines."""
 
 import asyncio
-import logging
 import re
 
 import pytest
@@ -18,7 +17,6 @@ from aegis_cluster.event import (
     SubjectKeyMissing,
     SubjectKeys,
     WrongExpectedVersion,
-    consumer_checks,
 )
 from aegis_cluster.stream import StreamProcessor, Sum, events
 from tests.places import in_simulated_time
@@ -27,7 +25,7 @@ pytestmark = in_simulated_time
 
 
 def like(store, **options):
-    return EventStore(store.engine, store.topic, **options)
+    return EventStore(store.engine, store.topic, partitions=2, **options)
 
 
 class Customer(AggregateRoot):
@@ -96,7 +94,7 @@ def test_a_snapshot_is_void_once_any_of_its_subjects_is_erased(store_run, tmp_pa
     store_run(work)
 
 
-def test_a_missing_key_is_an_error_and_gets_no_second_key(store_run, tmp_path, caplog):
+def test_a_missing_key_is_an_error_and_gets_no_second_key(store_run, tmp_path):
     async def work(plain):
         first, second = (SubjectKeys(tmp_path / name) for name in ("first", "second"))
         here, there = (like(plain, subject_keys=keys, snapshot_every=2) for keys in (first, second))
@@ -116,9 +114,6 @@ def test_a_missing_key_is_an_error_and_gets_no_second_key(store_run, tmp_path, c
         first.destroy("ann")
         second.copy_from(first)
         assert (await there.load("customer-1"))[0].data is ERASED
-        assert "had no key" not in caplog.text
-        second.destroy("nobody")
-        assert "had no key of the subject 'nobody'" in caplog.text
 
     store_run(work)
 
@@ -305,26 +300,6 @@ def test_a_renamed_projection_does_not_apply_its_events_twice(store_run, tmp_pat
         assert (await runner.planners()[0].plan(store.engine)).refusals == (str(raised.value),)
 
     store_run(work)
-
-
-def test_a_consumer_is_warned_when_its_stream_goes_on_without_an_event(store_run, caplog):
-    async def work(store):
-        await store.append("cart", [Event("Poison"), Event("Next")])
-        delivered = []
-        for _ in range(6):
-            async with store.persistent_subscription("stock") as consumer:
-                caplog.clear()
-                event = await anext(consumer)
-                delivered.append((event.event_type, caplog.text))
-                await event.nack(0)
-        return delivered
-
-    with caplog.at_level(logging.WARNING, consumer_checks.log.name):
-        *first, last_attempt, following = store_run(work)
-    assert first == [("Poison", "")] * 4
-    assert "version 0 of 'cart' for the last time" in last_attempt[1]
-    assert following[0] == "Next"
-    assert "has parked events (1)" in following[1]
 
 
 def test_one_name_does_not_serve_two_selections(store_run, caplog):

@@ -24,7 +24,7 @@ class Account(AggregateRoot):
 def with_rate(store, rate: int) -> EventStore:
     factor = Decimal(rate)
     upcasters = {"Paid": lambda event: Event("Cents", {"n": int(event.data["n"] * factor)})}
-    return EventStore(store.engine, store.topic, upcasters=upcasters)
+    return EventStore(store.engine, store.topic, partitions=2, upcasters=upcasters)
 
 
 async def store_snapshot(store, stream: str) -> None:

@@ -20,6 +20,7 @@ from aegis_cluster.event import (
     SQLiteTarget,
     StateProjection,
     SubjectErased,
+    SubjectKeyMissing,
     SubjectKeys,
     WrongExpectedVersion,
 )
@@ -208,7 +209,8 @@ def test_the_events_of_a_subject_can_be_erased(store_run: Run, tmp_path: Path) -
             {"name": "Zebedee"}, {"amount": 1}, {"name": "Ann"},
         ]  # fmt: skip
         assert [event.subject for event in found] == ["customer-7", None, "customer-8"]
-        assert (await store.load("c"))[0].data is ERASED
+        with pytest.raises(SubjectKeyMissing):
+            (await store.load("c"))[0].data_as(dict)
         with pytest.raises(Misuse, match="subject_keys"):
             await store.append("c", Event("Named", {}, subject="customer-7"))
         sealed = await store.engine.history(store.topic, 10)

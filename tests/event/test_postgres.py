@@ -93,6 +93,7 @@ def test_old_tables_answer_until_an_interrupted_rebuild_is_complete(store_run, s
             with pytest.raises(ZeroDivisionError):
                 await caught_up(store, Paid(2, look), server.dsn)
             outage.unlink()
+            seen.clear()
             await pay(store, [7])
             await old.catch_up()
             assert await caught_up(store, Paid(2, look), server.dsn) <= 3

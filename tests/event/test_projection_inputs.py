@@ -58,7 +58,7 @@ def in_dimes(event):
 
 
 def like(store, **options):
-    return EventStore(store.engine, store.topic, **options)
+    return EventStore(store.engine, store.topic, partitions=2, **options)
 
 
 async def total(store, target, revision=1, **options):

@@ -127,13 +127,19 @@ def test_a_snapshot_from_other_attributes_or_upcasters_is_ignored(store_run: Run
     async def work(store: EventStore) -> None:
         def with_factor(factor: int) -> EventStore:
             return EventStore(
-                store.engine, store.topic, snapshot_every=10, upcasters={"Paid": times(factor)}
+                store.engine,
+                store.topic,
+                partitions=2,
+                snapshot_every=10,
+                upcasters={"Paid": times(factor)},
             )
 
         account = Account()
         for _ in range(12):
             account.record(Event("Paid", {"amount": 1}))
-        await EventStore(store.engine, store.topic, snapshot_every=10).save("a", account)
+        await EventStore(store.engine, store.topic, partitions=2, snapshot_every=10).save(
+            "a", account
+        )
         counting = await store.load_aggregate(named("Account", "count"), "a")
         assert vars(counting) == {"balance": 12, "count": 12, "version": 11}
 
@@ -162,13 +168,13 @@ def test_another_process_of_the_same_program_uses_the_snapshot(store_run: Run) -
             super().apply(event)
 
     async def work(store: EventStore) -> None:
-        store = EventStore(store.engine, store.topic, upcasters={"Paid": times(2)})
+        store = EventStore(store.engine, store.topic, partitions=2, upcasters={"Paid": times(2)})
         await store.append("a", [Event("Paid", {"amount": 1}), Event("Paid", {"amount": 2})])
         await store.snapshot("a", await store.load_aggregate(Loud, "a"))
         Loud.replayed = 0
 
     async def again(store: EventStore) -> None:
-        store = EventStore(store.engine, store.topic, upcasters={"Paid": times(2)})
+        store = EventStore(store.engine, store.topic, partitions=2, upcasters={"Paid": times(2)})
         await store.append("a", Event("Paid", {"amount": 3}))
         assert (await store.load_aggregate(Loud, "a")).balance == 12
         assert Loud.replayed == 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import uuid
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -14,6 +15,7 @@ from aegis_cluster.broker import machine_clock
 from aegis_cluster.client.message import Message
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import (
+    InvalidBatch,
     InvalidTopic,
     MessageTooLarge,
     Misuse,
@@ -21,7 +23,7 @@ from aegis_cluster.errors import (
     UnsupportedPayload,
     WrongExpectedVersion,
 )
-from aegis_cluster.event import AggregateRoot, Event, EventStore, ExpectedVersion
+from aegis_cluster.event import AggregateRoot, Event, EventStore, ExpectedVersion, SubjectKeys
 from aegis_cluster.event import link as client_events
 from tests.places import in_simulated_time
 from tests.waiting import wait_until
@@ -178,6 +180,43 @@ def test_a_repeated_append_adds_no_events(store_run: Run) -> None:
         return done
 
     assert store_run(first) == store_run(again)
+
+
+@pytest.mark.parametrize("subject", [None, "ann"])
+@pytest.mark.parametrize("streams", ["a", "abcd"])
+def test_an_id_with_other_data_is_refused(store_run, tmp_path, streams, subject):
+    ids = [uuid.uuid4() for _ in range(3)]
+
+    def made(kind="Paid", amount=1, **metadata):
+        """The last event of the last stream has these values."""
+        events = {s: [Event("Paid", 1, event_id=i, subject=subject) for i in ids] for s in streams}
+        events[streams[-1]][-1] = Event(kind, amount, metadata, ids[-1], subject=subject)
+        return events
+
+    async def work(plain: EventStore) -> None:
+        store = EventStore(plain.engine, plain.topic, subject_keys=keys)
+        first = await store.append_many(made())
+        assert await store.append_many(made(attempt=2)) == first
+        for other in (made(amount=2), made(kind="Refunded")):
+            with pytest.raises(InvalidBatch, match=f"version 2 of '{streams[-1]}' has the ID"):
+                await store.append_many(other)
+        for stream in streams:
+            assert [event.data for event in await store.load(stream)] == [1, 1, 1]
+
+    with closing(SubjectKeys(tmp_path / "keys")) as keys:
+        store_run(work)
+
+
+def test_a_repeat_may_join_appends_and_order_its_fields_anew(store_run):
+    async def work(store: EventStore) -> None:
+        events = [Event("E", {"a": 1, "b": n}) for n in range(3)]
+        for event in events:
+            await store.append("a", event)
+            await store.append("a-beside", Event("E"))
+        events[0].data = {"b": 0, "a": 1}
+        assert (await store.append("a", events)).version == 2
+
+    store_run(work)
 
 
 def test_append_many_is_atomic_within_a_partition(store_run: Run) -> None:

@@ -153,6 +153,7 @@ def test_a_subscription_starts_at_the_first_retained_event(
     async def work(store: EventStore) -> None:
         config = TopicConfig(partitions=1, retention="1d", kind="eventstore")
         await store.engine.create_topic(store.topic, config)
+        store = EventStore(store.engine, store.topic)
         for _ in range(5):
             await store.append("a", Event("E"))
         async with asyncio.timeout(100):

@@ -266,7 +266,9 @@ def test_events_have_their_streams_and_versions(tmp_path):
             await store.append("b", [Event("Paid", {"sum": 7})])
             await store.append("b", [Event("Paid", {"sum": 9}, subject="ann")])
             await store.configure("b", max_count=5)
-            hidden = await engine.sql("SELECT stream, metadata FROM bank WHERE payload IS NULL")
+            hidden = await engine.sql(
+                "SELECT stream, metadata FROM bank WHERE payload IS NULL", as_stored=True
+            )
             assert hidden.to_pylist() == [{"stream": "b", "metadata": "{}"}]
             query = """SELECT stream, version, event_type, sum, metadata->>'by' AS by FROM bank
                 ORDER BY ALL"""
@@ -278,7 +280,7 @@ def test_events_have_their_streams_and_versions(tmp_path):
         ("a", 0, "Opened", None, None),
         ("a", 1, "Paid", 5, "me"),
         ("b", 0, "Paid", 7, None),
-        ("b", 1, "Paid", None, None),
+        ("b", 1, "Paid", 9, None),
     ]
 
 

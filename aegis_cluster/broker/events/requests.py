@@ -24,6 +24,7 @@ from msgspec.structs import astuple
 from aegis_cluster.broker.events.indexer import Indexer
 from aegis_cluster.broker.events.reads import Reads, list_streams, read_prefix
 from aegis_cluster.broker.events.recent import RecentSpans
+from aegis_cluster.broker.events.repeats import Repeat
 from aegis_cluster.broker.events.rows import PreparedAppends
 from aegis_cluster.broker.events.sequencer import Sequencer
 from aegis_cluster.broker.events.table import EventStateMachine
@@ -296,12 +297,17 @@ class EventRequests:
                 # The positions of the streams that would be refused on their own.
                 obstacles = state_machine.obstacles(item.streams)
                 decision.error.details |= {"stamp": stamp, "obstacles": obstacles}
+            earlier = state_machine.stored_events(item.streams) if decision.known else []
+            repeat = Repeat(append.partition, earlier, append.batch) if earlier else None
         except Corruption as error:
             raise append.partition.integrity.unreadable(error) from error
         if isinstance(decision.error, StreamHeld):
             raise decision.error
-        if decision.error is not None or decision.known:
-            append.answer(_answer_of(decision, stamp), decision.wait_for, is_proposer=False)
+        if decision.error is not None:
+            append.answer(error_result(decision.error), decision.wait_for, is_proposer=False)
+            return
+        if repeat is not None:
+            append.answer_repeat(_earlier_result(decision, stamp), decision.wait_for, repeat)
             return
         led.sequencer.check_open(stamp)
         annotation = encode_annotation(decision.numbered, stamp, item.ranks)
@@ -414,15 +420,20 @@ class _Appending(NamedTuple):
             wait_for, settle, partial(self.call.refuse, self.slot), is_proposer=is_proposer
         )
 
+    def answer_repeat(self, result: Appended, wait_for: LogIndex, repeat: Repeat) -> None:
+        """Set the result once `wait_for` is committed, if the repeat is a true one."""
+        settle = partial(self.call.settle, self.slot, result)
+        refuse = partial(self.call.refuse, self.slot)
+        confirm = partial(repeat.confirm, settle, refuse)
+        self.partition.on_commit(wait_for, confirm, refuse, is_proposer=False)
+
 
 def _with_code(read: StreamRead | StreamHeld) -> list[Any]:
     return error_result(read) if isinstance(read, StreamHeld) else [0, *astuple(read)]
 
 
-def _answer_of(decision: AppendDecision, stamp: int) -> Appended | list[Any]:
-    """Return the result for a repeated or refused append."""
-    if decision.error is not None:
-        return error_result(decision.error)
+def _earlier_result(decision: AppendDecision, stamp: int) -> Appended:
+    """Return the result for a repeated append."""
     known = decision.known
     versions = tuple([(events.first, events.last) for events in known])
     return Appended(

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from aegis_cluster.broker.events.committed import CommittedStreams
 from aegis_cluster.broker.events.known_ids import keys_of
+from aegis_cluster.broker.events.repeats import StoredEvent
 from aegis_cluster.broker.events.rows import (
     DEFAULT_STREAM_SETTINGS,
     AppendedEvents,
@@ -208,6 +209,18 @@ class EventStateMachine:
     def obstacles(self, appends: Sequence[StreamAppend]) -> list[int]:
         """Return the numbers of those appends that would not be stored if they came alone."""
         return [number for number, append in enumerate(appends) if self._check(append) is not None]
+
+    def stored_events(self, appends: Sequence[StreamAppend]) -> list[StoredEvent]:
+        """Return where those events are whose ids are known, in their order."""
+        found = (
+            self._find(append.stream, append.ids[at : at + EVENT_ID_BYTES])
+            for append in appends
+            for at in range(0, len(append.ids), EVENT_ID_BYTES)
+        )
+        return [
+            StoredEvent(event.known.stream, event.version, event.known.offset, event.number)
+            for event, _ in filter(None, found)
+        ]
 
     def _state(self, name: str) -> StreamState | None:
         return self._ahead.get(name) or self._table.streams.get(name)

@@ -18,6 +18,9 @@ coordinator: the consumer asks again, and gets the same delivery (`hold_again`).
 A message whose last attempt ended without an answer is *suspect*: it may have killed its consumer,
 or only have run beside one that did. From its third try, or on its last, workers run it alone.
 
+In an ordered subscription of events, a parked event *stalls* its stream until it is replayed or
+dismissed.
+
 One consumer at a time writes dead letters, in a transaction. Once that is committed, the messages
 are settled (`dead_letter_written`)."""
 
@@ -25,7 +28,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from itertools import islice
 from typing import TYPE_CHECKING, Final
@@ -40,12 +43,13 @@ from aegis_cluster.broker.subscriptions.commands import (
     Park,
 )
 from aegis_cluster.broker.subscriptions.locks import UNKNOWN_CONSUMER, Lock, LockTable
-from aegis_cluster.broker.subscriptions.queues import ReadyQueue, queue_for
+from aegis_cluster.broker.subscriptions.queues import KeyQueues, ReadyQueue, queue_for
 from aegis_cluster.broker.subscriptions.scan import LogScan
 from aegis_cluster.limits import (
     SUBSCRIPTION_DEAD_LETTERS_MAX,
     SUBSCRIPTION_PARKED_MAX,
     SUBSCRIPTION_READY_MAX,
+    SUBSCRIPTION_STALLED_MAX,
     SUBSCRIPTION_UNSETTLED_MAX,
 )
 from aegis_cluster.wire.messages.subscriptions import DECLINED, NO_RESULT, DeadLetter, DeliveredRun
@@ -73,6 +77,7 @@ class Dispatcher:
     now_ms: the time on the coordinator's own clock.
     log_ms: the time on the log's clock, which dates its entries.
     queue: None: the one that the rules ask for.
+    has_events: returns whether the topic is an event store.
     """
 
     def __init__(
@@ -83,8 +88,12 @@ class Dispatcher:
         log_ms: int,
         locked_until_ms: int,
         queue: ReadyQueue | None = None,
+        has_events: Callable[[], bool] = lambda: False,
     ) -> None:
         self.state = state
+        self._has_events = has_events
+        self._stalling: dict[tuple[LogId, int], int] = {}
+        """The parked events that stall their streams, with their keys."""
         self._ready = queue_for(state.rules) if queue is None else queue
         self.scan = LogScan(state, self._ready)
         self.locks = LockTable()
@@ -100,6 +109,8 @@ class Dispatcher:
         for log, progress in sorted(state.progress.items()):
             for offset in sorted(progress.open):
                 self._take_up(log, offset, now_ms, log_ms, locked_until_ms)
+            for offset, parked in progress.parked.items():
+                self.stall(log, offset, parked.key)
 
     def _take_up(self, log: LogId, offset: int, now_ms: int, log_ms: int, until_ms: int) -> None:
         """Continue with a message that an earlier coordinator has delivered."""
@@ -132,7 +143,12 @@ class Dispatcher:
     @property
     def is_full(self) -> bool:
         """Whether no more messages may be reported."""
-        return self.ready >= SUBSCRIPTION_READY_MAX
+        if self.ready < SUBSCRIPTION_READY_MAX:
+            return False
+        stalled = 0
+        if isinstance(self._ready, KeyQueues):
+            stalled = sum(map(self._ready.waiting_with, set(self._stalling.values())))
+        return self.ready - min(stalled, SUBSCRIPTION_STALLED_MAX) >= SUBSCRIPTION_READY_MAX
 
     @property
     def keyed(self) -> bool:
@@ -192,8 +208,20 @@ class Dispatcher:
     def replayed(self, log: LogId, offset: int) -> None:
         """Make a parked message ready again, after its command was applied."""
         key = self.state.of(log).open[offset].key
-        self._ready.hold(log, offset, key)
+        if self._stalling.pop((log, offset), None) is None:
+            self._ready.hold(log, offset, key)
         self._ready.again(log, offset, key)
+
+    def stall(self, log: LogId, offset: int, key: int | None) -> None:
+        """Keep the later events of its stream behind a parked event, before that is released."""
+        if key is not None and self.state.rules.ordered and self._has_events():
+            self._stalling[log, offset] = key
+            self._ready.hold(log, offset, key)
+
+    def dismissed(self, log: LogId, offset: int) -> None:
+        """Let the stream of a parked event go on without it."""
+        if (key := self._stalling.pop((log, offset), None)) is not None:
+            self._ready.free(log, offset, key)
 
     # ---- delivery
 
@@ -594,6 +622,7 @@ class Dispatcher:
         if self.state.parked >= SUBSCRIPTION_PARKED_MAX:
             heappush(self._delayed, (now_ms + NO_CAPACITY_MS, log, offset))
             return None
+        self.stall(log, offset, delivery.key)
         self._ready.free(log, offset, delivery.key)
         reason = error or f"it was delivered {delivery.tries} times and never acknowledged"
         return Park(log, offset, reason)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -964,6 +965,7 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
         until_ms = max(self.now_ms, forgot_ms + state.rules.ack_timeout_ms)
         log_ms = self._clock_ms + self._delays_by_ms
         manager = self._manager_of(state)
+        has_events = partial(self._has_events, state)
         if manager is not None or state.rules.is_limited:
             return TaskDispatcher(
                 state,
@@ -972,8 +974,19 @@ class LiveSubscriptions(Coordinator[SubscriptionStateMachine]):
                 age_of=self.partition.time.age,
                 log_ms=log_ms,
                 locked_until_ms=until_ms,
+                has_events=has_events,
             )
-        return Dispatcher(state, now_ms=self.now_ms, log_ms=log_ms, locked_until_ms=until_ms)
+        return Dispatcher(
+            state,
+            now_ms=self.now_ms,
+            log_ms=log_ms,
+            locked_until_ms=until_ms,
+            has_events=has_events,
+        )
+
+    def _has_events(self, state: Subscription) -> bool:
+        topic = next(filter(None, map(self.topic_of, state.progress)), None)
+        return topic is not None and topic.settings.holds_events
 
     def _next_delivery_epoch(self) -> str:
         self._delivery_epochs += 1

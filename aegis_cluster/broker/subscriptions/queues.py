@@ -180,6 +180,10 @@ class KeyQueues:
         """Whether a message waits that is not behind another one with its key."""
         return bool(self._buckets)
 
+    def waiting_with(self, key: int) -> int:
+        """Return the number of messages that wait behind a held one with this key."""
+        return len(self._queues[-1, key].waiting)
+
     def add(self, log: LogId, first: int, end: int, keys: Sequence[int | None] | None) -> None:
         for index, offset in enumerate(range(first, end)):
             self._wait(log, offset, None if keys is None else keys[index], at_front=False)

@@ -304,6 +304,8 @@ def _resolve_parked(
     if dismisses:
         done = tuple(OffsetRun(log, offset, offset + 1) for log, offset in parked)
         _dismiss(live, lookup, parked, [replay, Settle(key, done=done), *noted])
+        for position in parked:
+            live.dispatcher.dismissed(*position)
     else:
         _revive(live, lookup, parked, [replay, *noted])
 

@@ -78,6 +78,7 @@ def settle(
                     dispatcher.has_heard(log, held)
             case "park":
                 for offset in held:
+                    dispatcher.stall(log, offset, dispatcher.state.of(log).open[offset].key)
                     dispatcher.settled(log, offset)
                     outcome.parked.append(Park(log, offset, mark.reason))
             case _:

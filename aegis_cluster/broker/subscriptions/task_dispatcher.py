@@ -32,7 +32,6 @@ from aegis_cluster.broker.subscriptions.locks import UNKNOWN_CONSUMER, Lock
 from aegis_cluster.broker.subscriptions.turns import RoundRobinQueue
 from aegis_cluster.broker.subscriptions.workflows.dispatching import DispatchedWorkflows
 from aegis_cluster.limits import (
-    SUBSCRIPTION_READY_MAX,
     SUBSCRIPTION_STARTS_MAX,
     TASK_UNFLUSHED_BYTES_MAX,
 )
@@ -83,6 +82,7 @@ class TaskDispatcher(Dispatcher):
         age_of: Callable[[int], int],
         log_ms: int,
         locked_until_ms: int,
+        has_events: Callable[[], bool] = lambda: False,
     ) -> None:
         rules = state.rules
         now_ms = clock()
@@ -113,7 +113,12 @@ class TaskDispatcher(Dispatcher):
         self._turns = RoundRobinQueue(rules, self._has_capacity_for, self._admits)
         self._turns.lowest = LOW if task_table is None else HIGH
         super().__init__(
-            state, now_ms=now_ms, log_ms=log_ms, locked_until_ms=locked_until_ms, queue=self._turns
+            state,
+            now_ms=now_ms,
+            log_ms=log_ms,
+            locked_until_ms=locked_until_ms,
+            queue=self._turns,
+            has_events=has_events,
         )
         self.workflows = DispatchedWorkflows(state, task_table, self._turns, self.scan)
 
@@ -140,9 +145,9 @@ class TaskDispatcher(Dispatcher):
 
     @property
     def is_full(self) -> bool:
-        """Priorities and the limits of keys need to know the whole backlog."""
-        is_deep = self.task_table is not None or self.state.rules.has_key_limits
-        return self._turns.is_full or (not is_deep and self.ready >= SUBSCRIPTION_READY_MAX)
+        """Priorities, the limits of keys and stalled streams need to know the whole backlog."""
+        is_deep = self.task_table is not None or self.state.rules.has_key_limits or self._stalling
+        return self._turns.is_full or (not is_deep and super().is_full)
 
     def ends_at(self, log: LogId, offset: int) -> None:
         """Note where a log ended when a consumer began to read it."""

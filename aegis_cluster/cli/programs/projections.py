@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
@@ -11,6 +10,7 @@ import click
 
 from aegis_cluster.basics.concurrency.failure import suppress_failure_logs
 from aegis_cluster.cli.connection import print_output
+from aegis_cluster.cli.event_store import store_of
 from aegis_cluster.cli.loading import load_variable, users_code
 from aegis_cluster.cli.output.bars import ProgressBars
 from aegis_cluster.cli.output.terminal import note
@@ -165,21 +165,6 @@ class _CatchingUp(ProjectionService):
         self.has_caught_up = True
         if self._follows:
             await super().wait()
-
-
-async def store_of(given: Any, engine: StreamingEngine) -> EventStore:
-    """Return a store like the application's, on the command's engine."""
-    with users_code("--store"):
-        store = given(engine) if callable(given) else given
-        store = await store if inspect.isawaitable(store) else store
-    store = getattr(store, "_inner", store)  # of `aegis_cluster.sync`
-    if not isinstance(store, EventStore):
-        raise click.UsageError("--store is an EventStore, or a function from an engine to one.")
-    if store.engine is engine:
-        return store
-    return EventStore(
-        engine, store.topic, upcasters=store.upcasters, subject_keys=store.subject_keys
-    )
 
 
 async def _require_plain_store(

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypedDict
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.options import (
@@ -69,8 +69,20 @@ class Strategy(StrEnum):
     PINNED = "pinned"
 
 
+class _NamedOptions(Options):
+    """Options that know which keywords they were made with."""
+
+    __slots__ = ("_named",)
+    _named: frozenset[str]
+
+    def __new__(cls, *_: object, **options: object) -> Self:
+        made = super().__new__(cls)
+        object.__setattr__(made, "_named", frozenset(options))
+        return made
+
+
 @dataclass(frozen=True, slots=True)
-class PersistentConfig(Options):
+class PersistentConfig(_NamedOptions):
     """The options of a persistent subscription.
 
     These apply to this consumer alone:
@@ -95,7 +107,7 @@ class PersistentConfig(Options):
         None: they are parked.
     strategy: see `Strategy`.
     ordered: deliver the messages of a key one after the other, each when the one before is settled.
-        Different keys do not wait for each other.
+        Different keys do not wait for each other. A subscription of events is ordered by default.
     limit, limit_per_key: the most messages that all consumers together handle at one time, in the
         whole queue and with one key.
     rate_limit, rate_limit_per_key: the most attempts that begin in any span of a period, such as
@@ -173,6 +185,12 @@ class PersistentOptions(PersistentChanges, total=False):
 _OPTION_RULES: Final = QueueSettings.__struct_fields__[: len(PersistentChanges.__annotations__)]
 RULE_OF: Final = dict(zip(PersistentChanges.__annotations__, _OPTION_RULES, strict=True))
 """The stored options, with their names in `QueueSettings`."""
+
+
+def ordered_by_default(config: PersistentConfig | None) -> PersistentConfig | None:
+    if isinstance(config, PersistentConfig) and "ordered" not in config._named:  # noqa: SLF001
+        return replace(config, ordered=True)
+    return config
 
 
 def without_removed(options: Mapping[str, Any]) -> dict[str, Any]:

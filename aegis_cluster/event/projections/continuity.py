@@ -47,6 +47,16 @@ class ProjectionContinuity:
             )
         return None
 
+    async def refusal_to_begin(self) -> str:
+        """Return why new tables would be incomplete; empty if they would not."""
+        if not await self.has_lost(await self.partitions()):
+            return ""
+        return (
+            f"Projection {self._projection.name!r} would lack the oldest events of"
+            f" {self._store.topic}, which retention has removed. To build its tables from the"
+            f" events that are left, {HOW_TO_REBUILD}."
+        )
+
     async def lacks_applied_events(self, checkpoint: Checkpoint) -> bool:
         read = [number for number, offset in checkpoint.offsets.items() if offset]
         return bool((await self.status(checkpoint)).reason) or await self.has_lost(read)

@@ -112,9 +112,6 @@ class Decoding(msgspec.Struct, frozen=True):
             return f"with {_option(min(lacking))}, which this store lacks"
         return ""
 
-    def lacks_keys(self, coming: frozenset[str]) -> bool:
-        return _KEYS in coming and _KEYS not in self.upcasters
-
     def difference(self, current: Decoding, coming: frozenset[str]) -> str:
         """How a store reads these or earlier events in another way; empty if it does not."""
         if current.topic != self.topic:

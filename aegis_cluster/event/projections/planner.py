@@ -82,9 +82,9 @@ class ProjectionPlanner(Planner):
         plan = self._plan(is_new=True, actions=(action,))
         if not await self._store.exists():
             return plan
-        has_lost = await self._continuity.has_lost(await self._continuity.partitions())
-        loss = f"It lacks the oldest events of {self._store.topic}, which retention has removed."
-        return replace(plan, reread=await self._stored_events(), losses=(loss,) * has_lost)
+        if refusal := await self._continuity.refusal_to_begin():
+            return self._plan(is_new=True, refusals=(refusal,))
+        return replace(plan, reread=await self._stored_events())
 
     def _decide(
         self, revision: int, stored: Decoding, coming: frozenset[str], position: str, obstacle: str

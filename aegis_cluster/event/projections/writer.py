@@ -27,6 +27,7 @@ from aegis_cluster.databases.errors import (
 from aegis_cluster.errors import (
     Misuse,
     SourceUnavailable,
+    SubjectKeyMissing,
 )
 from aegis_cluster.event.model import copy_event
 from aegis_cluster.event.postgres_target import PostgresTarget
@@ -38,7 +39,6 @@ from aegis_cluster.event.projections.target_calls import is_configuration_error
 from aegis_cluster.event.target import ENDS_TRANSACTION_MESSAGE, BuiltinTarget, Target, note_name
 
 if TYPE_CHECKING:
-    from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
     from aegis_cluster.event.model import Event
     from aegis_cluster.event.projections.base import (
         Projection,
@@ -66,7 +66,6 @@ class ProjectionWriter:
         store: EventStore,
         projection: Projection,
         target: Target,
-        warning: RepeatedWarning,
         *,
         on_error: str,
         rules: EditRules,
@@ -74,7 +73,6 @@ class ProjectionWriter:
         self.projection = projection
         self._target = target
         self._builtin = target if isinstance(target, BuiltinTarget) else None
-        self._warning = warning
         self._store = store
         self.decoding = Decoding.of(store, projection)
         self._on_error = on_error
@@ -173,7 +171,11 @@ class ProjectionWriter:
     def _fail(self, event: Event, error: Exception) -> None:
         """Note an event to be skipped, or raise its error."""
         failed = Failed.of(event, error)
-        is_general = is_configuration_error(error) or str(error) == ENDS_TRANSACTION_MESSAGE
+        is_general = (
+            is_configuration_error(error)
+            or isinstance(error, SubjectKeyMissing)
+            or str(error) == ENDS_TRANSACTION_MESSAGE
+        )
         is_outage = isinstance(error, SourceUnavailable) or (
             is_driver_error(error) and is_unavailable(error)
         )
@@ -209,9 +211,7 @@ class ProjectionWriter:
             )
         have = self.checkpoint.offsets
         if self._builtin and any(have.get(n, 0) < offset for n, offset in begin.offsets.items()):
-            log.warning(
-                "The target of projection %r has gone back; events are applied again.", name
-            )
+            log.info("The target of projection %r has gone back; events are applied again.", name)
         return have == begin.offsets
 
     def _note_decoding(self, events: list[Event]) -> None:
@@ -226,12 +226,6 @@ class ProjectionWriter:
             raise Misuse(
                 f"Projection {name!r} stops: {', and '.join(changes)}. Run only its newest version,"
                 " with the application's store."
-            )
-        if current.lacks_keys(coming):
-            self._warning.warn(
-                "keys",
-                f"Projection {name!r} reads encrypted events without their keys, so their data is"
-                " ERASED. To read it, give the EventStore its subject_keys.",
             )
         if (joined := stored.joined(current, coming)) != noted:
             self._note(joined)

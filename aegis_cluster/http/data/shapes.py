@@ -75,7 +75,7 @@ class StoredEvent(Struct):
     event_type: str
     partition: int
     offset: int
-    data_as: Literal["base64", "erased"] | None
+    data_as: Literal["base64", "erased", "encrypted"] | None
     types: dict[str, Any] | UnsetType = UNSET
     metadata_types: dict[str, Any] | UnsetType = UNSET
     data: Any | UnsetType = UNSET

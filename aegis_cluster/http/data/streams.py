@@ -168,7 +168,7 @@ def _stored(event: Event) -> shapes.StoredEvent:
     as_json = shapes.StoredEvent(stream=stream, id=event.event_id, type=event.event_type, **fields)
     if as_json.data_as is not None:
         as_json.data = msgspec.UNSET
-    if isinstance(event.data, bytes):
+    if as_json.data_as == "base64":
         as_json.data_base64 = event.data
     return as_json
 

@@ -78,6 +78,9 @@ class Gateway:
         catalog: Catalog | None = self._ask(protocol.AskCatalog(feed), Catalog | None)
         return catalog
 
+    def event_reading(self, info: TopicInfo) -> None:
+        """A gateway cannot run the application's functions."""
+
     def feed_notes(self, feed: str) -> FeedNotes:
         notes: FeedNotes = self._ask(protocol.AskFeedNotes(feed), FeedNotes)
         return notes

@@ -131,6 +131,7 @@ class View(TableSpec):
     refresh_ms: how often it reads the clock; None: it does not use it.
     origin: the `SourceQuery` of a view in its source's dialect, whose `queries` are not DuckDB's.
     has_dialect: whether its author has chosen one, so that it needs no warning.
+    events: decodes the events of the application's store, if that was given.
     parsers: None, unless it is the translation of such a view; converters by column.
     """
 
@@ -145,6 +146,7 @@ class View(TableSpec):
     refresh_ms: int | None = None
     origin: Any = field(default=None, compare=False, repr=False)
     has_dialect: bool = field(default=False, compare=False)
+    events: Any = field(default=None, compare=False, repr=False)
     parsers: tuple[tuple[int, Callable[[Any], Any]], ...] | None = None
 
     @property
@@ -156,6 +158,10 @@ class View(TableSpec):
     def topics(self) -> list[str]:
         """The topics whose messages the view reads."""
         return [source.topic for source in self.sources if not source.table]
+
+    def decoder_of(self, topic: str) -> Any:
+        """Return `events` if that is for this topic."""
+        return self.events if self.events and self.events.topic == topic else None
 
 
 class ViewInput(TableSpec):

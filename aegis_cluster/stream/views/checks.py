@@ -14,6 +14,7 @@ from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.views.database import ViewError, bind_view
+from aegis_cluster.stream.views.event_stores import check_upcasters
 from aegis_cluster.stream.views.inputs import TableInput
 from aegis_cluster.stream.views.messages import TopicInput, of_records
 
@@ -33,6 +34,9 @@ async def way_of(
     """Return how a view follows changes; empty if that is not known yet. Raises `ConfigError`,
     `TopicNotFound`."""
     topics = {topic: await TopicInput.of(engine.session, view, topic) for topic in view.topics}
+    for name_of_topic in topics:
+        if engine.cluster.metadata.topic(name_of_topic).settings.holds_events:
+            await check_upcasters(engine, name, view, name_of_topic)
     for most in (SAMPLED_OFFSETS, None):
         for topic in topics.values():
             await _infer_columns(engine, topic, most)
@@ -61,7 +65,7 @@ async def _infer_columns(engine: StreamingEngine, topic: TopicInput, most: int |
         while left:
             batches, left = await read_some(engine, partition, left)
             if batches := [*filter(len, batches)]:
-                messages = of_records(number, batches)
+                messages = of_records(number, batches, topic.decoder)
                 await topic.prepare(messages)
                 await in_thread_to_end(partial(topic.learn, messages))
     topic.settle()

@@ -28,8 +28,9 @@ from aegis_cluster.stream.tables.base import RESULTS_TAG
 from aegis_cluster.stream.tables.captured import CapturedStep, TableReadPlan
 from aegis_cluster.stream.tables.consistency import is_among
 from aegis_cluster.stream.tables.logged import LOG_ONLY, needs_only_log
-from aegis_cluster.stream.tables.specs import ViewSource
+from aegis_cluster.stream.tables.specs import View, ViewSource
 from aegis_cluster.stream.views import changes, messages
+from aegis_cluster.stream.views.event_stores import UPCASTERS_KEY, lack_of_store, needs_store
 from aegis_cluster.stream.views.input_log import (
     CHUNK_BYTES,
     PAGE_BYTES,
@@ -181,12 +182,20 @@ class MessagesStep(LoggedStep):
     def __init__(self, node: Node, context: Context, views: LogReaders) -> None:
         super().__init__(node, context, views)
         self.source = ViewSource(context.source.topic)
+        self._decoder = context.topology.nodes[node.inputs[0].node].spec.reader.events
+        self._without_store = [
+            other.name
+            for other in context.topology.nodes
+            if isinstance(other.spec, View) and needs_store(other.spec, self.source.topic)
+        ]
         self._batches: list[RecordColumns] = []
         """Batches are converted together, since many have just one message or event."""
         self._batch_bytes = 0
 
     async def take_records(self, records: Any) -> None:
         batch = records.columns
+        if self._without_store and batch.annotation and UPCASTERS_KEY in batch.keys:
+            raise lack_of_store(self._without_store[0], self.source.topic)
         self._batches.append(batch)
         self._batch_bytes += sum(map(len, filter(None, batch.values))) + _MESSAGE_BYTES * len(batch)
         if self._batch_bytes >= CHUNK_BYTES:
@@ -197,7 +206,8 @@ class MessagesStep(LoggedStep):
             return
         if self.next and self.log.header.unsent is None:
             self.log.header.unsent = self.log.end
-        self.log.add(messages.of_records(self.context.source.partition, self._batches))
+        partition = self.context.source.partition
+        self.log.add(messages.of_records(partition, self._batches, self._decoder))
         self._batches = []
         self._batch_bytes = 0
 

@@ -20,6 +20,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from aegis_cluster.errors import ConfigError
 from aegis_cluster.query import events
 from aegis_cluster.query.records import PartitionRecords, Records
 from aegis_cluster.query.remarks import NulledValues
@@ -30,6 +31,7 @@ from aegis_cluster.query.wanted import WantedColumns, types_by_topic
 from aegis_cluster.schemas.payloads import Payloads
 from aegis_cluster.stream.other_sources import StoredMessage
 from aegis_cluster.stream.views import event_columns, syntax
+from aegis_cluster.stream.views.event_stores import wanted_types
 from aegis_cluster.stream.views.input_log import Page
 from aegis_cluster.stream.views.values import InputColumn
 from aegis_cluster.wire.descriptions import FEED_KIND
@@ -37,6 +39,7 @@ from aegis_cluster.wire.payload import RESERVED_HEADERS, TYPES_HEADER
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
+    from aegis_cluster.event.stream_source import EventDecoder
     from aegis_cluster.stream.tables.specs import View
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import RecordColumns
@@ -58,8 +61,12 @@ SCHEMA: Final = pa.schema(
 """The columns in which views store a topic's messages. Only event stores fill the last two."""
 
 
-def of_records(partition: int, batches: Sequence[RecordColumns]) -> Any:
+def of_records(
+    partition: int, batches: Sequence[RecordColumns], decoder: EventDecoder | None = None
+) -> Any:
     """Return consecutive batches of a partition in the form of `SCHEMA`."""
+    if decoder is not None:
+        batches = [decoder.for_views(partition, batch) for batch in batches]
 
     def joined(field: str) -> list[Any]:
         return [*chain.from_iterable(map(attrgetter(field), batches))]
@@ -102,6 +109,7 @@ class TopicInput:
 
     def __init__(self, view: View, info: TopicInfo, registry: Payloads) -> None:
         self.topic = info.name
+        self.decoder = view.decoder_of(info.name)
         self.is_empty = True
         self.is_outdated = True
         self.examples: list[tuple[int, int]] = []
@@ -111,7 +119,10 @@ class TopicInput:
         self._registry = registry
         types = types_by_topic(dict(view.types), view.topics)[info.name]
         records = Records(_TopicMetadata(info, registry), info.name)
-        self._table = TopicTable(records, WantedColumns(view.names, view.has_star, types))
+        self._wanted = WantedColumns(view.names, view.has_star, types)
+        if self._event_columns:
+            self._wanted = self._wanted._replace(event_types=wanted_types(view, info.name))
+        self._table = TopicTable(records, self._wanted)
         self._losses = NulledValues()
         self._has_warned = False
         self.settle()
@@ -167,6 +178,10 @@ class TopicInput:
 
     def arrays(self, messages: Any) -> dict[InputColumn, Any]:
         """Return its columns. Raises `Mismatch`."""
+        if self._event_columns and self._table.reads_data(
+            filter(self._is_named, self._schema.names)
+        ):
+            self._refuse_encrypted(messages)
         part = _part_of(messages, with_headers="headers" in self._schema.names)
         schema = pa.schema(field for field in self._schema if field.name not in self._event_columns)
         try:
@@ -176,7 +191,7 @@ class TopicInput:
             self.is_outdated = True
             raise
         if not self._has_warned:
-            self._warn_of_losses(messages)
+            self._warn_of_losses()
         return {column: self._array(column.name, messages, batch) for column in self.columns}
 
     def _array(self, name: str, messages: Any, converted: Any) -> Any:
@@ -184,10 +199,21 @@ class TopicInput:
             return event_columns.column(messages, name)
         return messages[name] if name == "partition" else converted[name]
 
-    def _warn_of_losses(self, messages: Any) -> None:
-        if self._event_columns and self._table.uses_fields:
-            for _ in range(event_columns.are_encrypted(messages).true_count):
-                self._losses.undecoded(events.ENCRYPTED)
+    def _is_named(self, column: str) -> bool:
+        return column.lower() in map(str.lower, self._view.names)
+
+    def _refuse_encrypted(self, messages: Any) -> None:
+        encrypted = messages.filter(event_columns.are_encrypted(messages))
+        kinds = event_columns.column(encrypted, "event_type").unique() if len(encrypted) else ()
+        for kind in filter(self._wanted.takes, map(str, kinds)):
+            raise ConfigError(
+                f"View {self._view.queries[-1][0]} reads the data of {kind} in {self.topic},"
+                " which is encrypted, and would keep it after an erasure."
+                f" {events.OTHER_TYPES} Otherwise use `engine.sql`, or a projection.",
+                key="sql",
+            )
+
+    def _warn_of_losses(self) -> None:
         if remark := next(self._losses.remarks(self.topic), None):
             self._has_warned = True
             LOG.warning("View %s: %s", self._view.queries[-1][0], remark)
@@ -225,6 +251,9 @@ class _TopicMetadata:
         return {}
 
     def catalog(self, feed: str) -> None:
+        return None
+
+    def event_reading(self, info: TopicInfo) -> None:
         return None
 
     def registry(self, *, is_needed: bool = True) -> Payloads:

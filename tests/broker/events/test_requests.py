@@ -49,6 +49,8 @@ class Store:
         self.log_id = info.partitions[0].log_id
         self.client = self.of(self.cluster.elect(self.log_id))
         self._number = 0
+        self.sent: dict[tuple[str, bytes], bytes] = {}
+        """The data of each event, which a retry has to repeat."""
 
     def of(self, host: Host) -> Client:
         return Client(self.cluster, host)
@@ -56,9 +58,14 @@ class Store:
     def send(self, *streams: Sequence[Any], client: Client | None = None) -> int:
         """Each row is [stream, expected, ids, marks]."""
         rows: list[list[Any]] = [[*row, *[None] * (4 - len(row))] for row in streams]
-        count = sum(len(row[2]) // 16 for row in rows)
-        values = [b"%d" % (self._number + n) for n in range(count)]
-        self._number += count
+        events = [
+            (row[0], row[2][at : at + 16]) for row in rows for at in range(0, len(row[2]), 16)
+        ]
+        values = [
+            self.sent.setdefault(event, b"%d" % number)
+            for number, event in enumerate(events, self._number)
+        ]
+        self._number += len(events)
         client = client or self.client
         return client.send(Api.EVENT_APPEND, [[[self.log_id, rows]]], [batch(*values)])
 

@@ -42,6 +42,7 @@ class TransactionalStore(Store):
     def prepare(self, *streams: Sequence[Any]) -> Any:
         """Appends within the producer's transaction. Returns the versions, or the error."""
         rows = [[*row, *[None] * (4 - len(row))] for row in streams]
+        self.sent |= {(row[0], row[2]): b"prepared" for row in rows}
         batch = self.producer.batch(self.log_id, b"prepared")
         return self.outcome(self.send_prepared(rows, batch))
 
@@ -86,6 +87,7 @@ def test_the_next_leader_holds_the_streams_of_a_prepared_transaction(*, committe
 def test_a_repeated_transactional_append_gets_the_same_answer() -> None:
     store = TransactionalStore()
     rows, batch = [["a", NO_STREAM, ids(1), None]], store.producer.batch(store.log_id, b"once")
+    store.sent["a", ids(1)] = b"once"
     assert store.outcome(store.send_prepared(rows, batch)) == [[0, 0]]
     store.fail_over()
     assert store.outcome(store.send_prepared(rows, batch)) == [[0, 0]]

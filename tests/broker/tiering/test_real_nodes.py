@@ -138,6 +138,7 @@ async def read_natively(engine, count):
 def read_with_kafka(shop):
     address = str(shop.directory.nodes()[0].config.kafka_reached_at)
     settings = {"bootstrap.servers": address, "group.id": "replay", "check.crcs": True}
+    settings |= shop.directory.kafka_login()
     with closing(confluent_kafka.Consumer(settings | {"fetch.queue.backoff.ms": 10})) as consumer:
         consumer.assign([confluent_kafka.TopicPartition(TOPIC, 0, 0)])
         for number in range(shop.count):

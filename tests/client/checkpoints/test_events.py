@@ -113,7 +113,7 @@ def test_a_subscription_notices_another_history_after_every_event(directory, str
     directory(work)
 
 
-def test_events_that_expire_in_a_partition_that_was_empty_stop_a_projection(place, caplog):
+def test_events_that_expire_in_a_partition_that_was_empty_stop_a_projection(place):
     async def work(engine):
         assert await project(engine) == []
         await append(engine, 1)
@@ -128,7 +128,23 @@ def test_events_that_expire_in_a_partition_that_was_empty_stop_a_projection(plac
             await project(engine, kind=Newer)
         assert await project(engine) == [2]
         assert await project(engine, "rebuild", Newer) == []
-        assert "lacks the oldest events" in caplog.text
+        assert await project(engine, kind=Newer) == []
+
+    place.run_with_engine(work)
+
+
+def test_a_new_projection_is_refused_if_the_oldest_events_have_expired(place):
+    async def work(engine):
+        await append(engine, 1)
+        await expire(engine, "events")
+        await append(engine, 2)
+        (planner,) = ProjectionRunner(store_of(engine), Seen(), "views").planners()
+        (refusal,) = (await planner.plan(engine)).refusals
+        with pytest.raises(OffsetOutOfRange, match=r"would lack the oldest.*--rebuild") as raised:
+            await project(engine)
+        assert str(raised.value) == refusal
+        assert await project(engine, "rebuild") == [2]
+        assert await project(engine) == [2]
 
     place.run_with_engine(work)
 
