@@ -147,6 +147,15 @@ OWN_MARKS: Final = FormatFeature(
 EXACT_ROWS: Final = FormatFeature(
     "state and repartition topics of processors", "counters, default dicts and enumerations", 8
 )
+HIDDEN_COLUMNS: Final = FormatFeature(
+    "catalogs of feeds", "the columns and rows that a connector hides", 8, is_passed_over=True
+)
+READ_COLUMNS: Final = FormatFeature(
+    "feeds of `aegis view run`", "rows with only the columns that views read", 8
+)
+VIEW_DIALECTS: Final = FormatFeature(
+    "topology topics of processors", "the dialect of each view", 8, is_passed_over=True
+)
 FINGERPRINTS: Final = FormatFeature(
     "stored definitions, notes of projections and snapshots of aggregates",
     "fingerprints of the syntax tree (`v3`), which release 0.7 takes for unknown code",

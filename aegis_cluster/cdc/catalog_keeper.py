@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from aegis_cluster.cdc.control_topic import newest, store
-from aegis_cluster.cdc.events import ChangeSource
+from aegis_cluster.cdc.events import ChangeSource, Operation
 from aegis_cluster.cdc.names import normalize_case
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.cdc.verify.checkpoints import feed_ends
@@ -98,7 +98,8 @@ def as_in_feed(catalog: Catalog, settings: TableSettings) -> Catalog:
 
 def _as_in_feed(table: CatalogTable, source: ChangeSource, settings: TableSettings) -> CatalogTable:
     if settings.is_copy(source):
-        return replace(table, columns=(), obstacle="looks like the copy of a masked table")
+        obstacle = "looks like the copy of a masked table"
+        return replace(table, columns=(), obstacle=obstacle, is_filtered=True)
     if (config := settings.of(source)) is None and settings.columns.of(source) is None:
         return table
     config = config or CDCConfig()
@@ -111,4 +112,13 @@ def _as_in_feed(table: CatalogTable, source: ChangeSource, settings: TableSettin
         for name in dict.fromkeys(names)
         if name in columns
     )
-    return replace(table, columns=tuple(kept), hides=settings.columns.of(source) is not None)
+    plain = columns.keys() & {*names} - masked
+    return replace(
+        table,
+        columns=tuple(kept),
+        hides=settings.columns.of(source) is not None,
+        hidden=tuple(c.name for c in table.columns if normalize_case(source, c.name) not in plain),
+        is_filtered=not (
+            config.where is None and config.snapshot and config.operations in (None, {*Operation})
+        ),
+    )

@@ -87,7 +87,7 @@ class Tuning(NamedTuple):
 
     pause_s: see `Checkpoints.pause_s`.
     buffer_size: the least, whatever the settings say.
-    signals: chooses the tables whose rows are left out.
+    signals: chooses the rows and columns that are left out.
     """
 
     pause_s: float = 0.0

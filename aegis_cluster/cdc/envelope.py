@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -198,6 +198,31 @@ Change = RowChange | EncodedChange
 LAST_CHANGE_SUFFIX: Final = b',"last":true'
 """The end of the envelope of a transaction's last change, without the closing brace."""
 _LAST_END: Final = LAST_CHANGE_SUFFIX + b"}"
+
+
+_FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw] | None).decode
+"""Leaves the values of an object in their own text."""
+
+
+def with_columns(change: Change, names: Collection[str]) -> Change:
+    """Return a change whose rows have only these columns."""
+
+    def narrowed(row: Mapping[str, Any] | None) -> dict[str, Any] | None:
+        return None if row is None else {name: row[name] for name in row if name in names}
+
+    if isinstance(change, RowChange):
+        before, after, declared = map(narrowed, (change.before, change.after, change.declared))
+        return replace(change, before=before, after=after, declared=declared)
+    if change.failure is not None:
+        return change
+    envelope: dict[str, Any] = _FIELDS(change.value) or {}
+    for field in envelope.keys() & {"before", "after", "declared"}:
+        envelope[field] = narrowed(_FIELDS(envelope[field]))
+    if types := _FIELDS(envelope.get("types", b"null")):
+        envelope["types"] = types | {
+            half: narrowed(_FIELDS(types[half])) for half in ("before", "after") if half in types
+        }
+    return msgspec.structs.replace(change, value=msgspec.json.encode(envelope))
 
 
 def encode_row_key(key: Mapping[str, Any]) -> bytes:

@@ -16,6 +16,7 @@ from aegis_cluster.cli.connection import (
     as_seconds,
     bootstrap_option,
     cluster_command,
+    connect,
     json_option,
     timeout_option,
 )
@@ -48,13 +49,13 @@ def given_views(command: Callable[..., Any]) -> Callable[..., Any]:
         "--dialect",
         type=click.Choice(["source", "duckdb"]),
         help="Whose answer a view equals: the source database's own, or DuckDB's.  [default:"
-        " DuckDB's, with a warning where they may differ]",
+        " the one that a view is stored with, and for a new view the source's]",
     )
     @click.option(
         "--existing",
         multiple=True,
         metavar="VIEW",
-        help="Take this view of the source, as it is defined there. It implies --dialect source.",
+        help="Take this view of the source, as it is defined there.",
     )
     @wraps(command)
     def with_views(
@@ -70,7 +71,7 @@ def given_views(command: Callable[..., Any]) -> Callable[..., Any]:
         if file is None and not existing:
             raise click.UsageError("Give a FILE with views, or name one with --existing VIEW.")
         if existing and dialect == "duckdb":
-            raise click.UsageError("--existing needs --dialect source.")
+            raise click.UsageError("--existing views are in the dialect of their source.")
         given = GivenViews(file, source, existing, "source" if existing else dialect)
         return command(given=given, **more)
 
@@ -128,9 +129,9 @@ def plan(
 
     \b
     Example:
-      aegis view plan views.sql --source sqlite:shop.db --dialect source
+      aegis view plan views.sql --source sqlite:shop.db
     """
-    from aegis_cluster.cli.programs.views import ViewsProgram, feed_of
+    from aegis_cluster.cli.programs.views import ViewsProgram, feed_of, with_stored_dialects
     from aegis_cluster.stream import StreamProcessor
     from aegis_cluster.stream.tables.planner import with_repartitions
     from aegis_cluster.stream.tables.shapes import Shapes
@@ -142,6 +143,13 @@ def plan(
     # A file can be planned even if its name cannot be that of a topic.
     feed = re.sub(r"[^\w.-]", "_", feed_of(given.application_id(name)), flags=re.ASCII)[:200]
     refusals = []
+
+    async def as_stored() -> GivenViews:
+        async with connect(bootstrap, timeout_ms / 1000) as engine:
+            return await with_stored_dialects(engine, given, given.application_id(name), "1m")
+
+    if into is not None and given.dialect is None:
+        given = asyncio.run(as_stored())
     for view in given.read():
         try:
             given.add(view, processor, feed, "1m")
@@ -215,16 +223,16 @@ async def verify(
 
     \b
     Example:
-      aegis view verify views.sql --dialect source \\
-          --source sqlite:shop.db --into sqlite:report.db
+      aegis view verify views.sql --source sqlite:shop.db --into sqlite:report.db
     """
     from aegis_cluster.basics.text.hints import hint_with_choices
     from aegis_cluster.cli.programs.view_replacement import ViewReplacement
-    from aegis_cluster.cli.programs.views import feed_of
+    from aegis_cluster.cli.programs.views import feed_of, with_stored_dialects
     from aegis_cluster.stream.views.verify.verification import ViewVerification
     from aegis_cluster.stream.windows import span_ms
 
     name = given.application_id(name)
+    given = await with_stored_dialects(engine, given, name, refresh)
     replacement = await asyncio.to_thread(ViewReplacement.of, given, into, name) if into else None
     views = await asyncio.to_thread((replacement.given if replacement else given).read)
     names = [view.name for view in views]

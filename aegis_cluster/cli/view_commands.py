@@ -58,8 +58,8 @@ view.add_command(reset_views)
     "--refresh",
     callback=as_seconds,
     metavar="DURATION",
-    help="How often now() and current_date move on, for the views that use them.  [default with"
-    " --dialect source: 1m]",
+    help="How often now() and current_date move on, for the views that use them.  [default in the"
+    " source's dialect: 1m]",
 )
 @click.option(
     "--freshness",
@@ -124,8 +124,7 @@ def run(
 
     \b
     Example:
-      aegis view run views.sql --dialect source \\
-          --source sqlite:shop.db --into sqlite:report.db
+      aegis view run views.sql --source sqlite:shop.db --into sqlite:report.db
     """
     from aegis_cluster.cli.programs.views import ViewsProgram
 

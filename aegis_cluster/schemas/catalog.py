@@ -72,6 +72,9 @@ class CatalogTable(Struct, frozen=True, omit_defaults=True):
     is_partitioned: only its partitions have rows.
     obstacle: the end of a sentence that says why the feed lacks its rows.
     hides: the connector masks some of its columns, or keeps them out.
+    hidden: the columns that the connector's settings mask or leave out.
+    is_filtered: those settings leave out some of its rows or changes.
+    all_columns: empty, unless the feed has only the columns that its views read.
     """
 
     schema: str
@@ -84,6 +87,9 @@ class CatalogTable(Struct, frozen=True, omit_defaults=True):
     is_partitioned: bool = False
     obstacle: str = ""
     hides: bool = False
+    hidden: tuple[str, ...] = ()
+    is_filtered: bool = False
+    all_columns: tuple[Column, ...] = ()
 
     @property
     def full_name(self) -> str:
@@ -148,9 +154,14 @@ class Catalog(Struct, frozen=True, dict=True):
 
     @cached_property
     def with_rows(self) -> Catalog:
-        """The catalog as it is once the tables that give only signals are read again."""
+        """The catalog as it is once the feed of some views has all rows and columns."""
         tables = (
-            msgspec.structs.replace(table, obstacle="") if table.obstacle == ONLY_SIGNALS else table
+            msgspec.structs.replace(
+                table,
+                columns=table.all_columns or table.columns,
+                all_columns=(),
+                obstacle="" if table.obstacle == ONLY_SIGNALS else table.obstacle,
+            )
             for table in self.tables
         )
         return Catalog(self.connector, tuple(tables))

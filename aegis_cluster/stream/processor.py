@@ -243,9 +243,9 @@ class StreamProcessor(BackgroundPart):
             uses them needs it; in the source's, the default is a minute.
         types: those of the fields of topics, as in `engine.sql`.
         dialect: `"source"` for the SQL and the answer of the database with the tables; `"duckdb"`
-            for DuckDB's. None is DuckDB's too, with a warning where the two may differ.
-        source: for `dialect="source"`, that database: `postgresql://…`, `mysql://…` or a SQLite
-            file. This call asks it about the query. By default, `feed` is the database's name.
+            for DuckDB's. By default the first if there is a `source`, and otherwise the second.
+        source: that database: `postgresql://…`, `mysql://…` or a SQLite file. This call asks it
+            about the query. By default, `feed` is the database's name.
         min_interval: while that database computes the view, the shortest time between two queries.
         replica: a standby of that database, if it is PostgreSQL, which then runs these queries.
         store: the application's `EventStore`, if it reads one that has upcasters.
@@ -263,6 +263,8 @@ class StreamProcessor(BackgroundPart):
         check_types(types)
         if dialect not in (None, "source", "duckdb"):
             raise invalid_option("dialect", dialect, '"source" or "duckdb"')
+        if dialect is None and source is not None:
+            dialect = "source"
         require("duckdb", *["sqlglot"] * (dialect == "source"))
         from aegis_cluster.stream.views.dialects.choice import view_in_dialect
         from aegis_cluster.stream.views.event_stores import with_store
@@ -277,7 +279,7 @@ class StreamProcessor(BackgroundPart):
         )  # fmt: skip
         if min_interval is not None or replica is not None:
             if view.origin is None:
-                text = f'View {name}: min_interval and replica need dialect="source".'
+                text = f"View {name}: min_interval and replica need source=, and its dialect."
                 raise ConfigError(text, key="dialect")
             view.origin.limit_load(interval_ms, replica)
         view = with_store(name, view, store, earlier)

@@ -37,7 +37,7 @@ class FileOwner:
         """Raise `ConfigError` if these views are of another file, with none of the old names."""
         app = self._app
         steps = (await app.deployment()).steps
-        stored = sorted(step.name for step in steps if step.shape.startswith("View "))
+        stored = sorted(step.name for step in steps if step.is_view)
         if not stored or {name.lower() for name in stored} & {name.lower() for name in views}:
             return
         with suppress(TopicNotFound):

@@ -8,6 +8,7 @@ import shlex
 import sys
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -24,27 +25,29 @@ from aegis_cluster.cli.output.bars import ProgressLine
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.programs.connector import LOOK_S, ShownCapture
 from aegis_cluster.cli.programs.processor import ShownProcessor
-from aegis_cluster.cli.programs.view_files import OTHER_DIALECT, GivenViews
 from aegis_cluster.cli.programs.view_indexes import create_indexes
 from aegis_cluster.cli.programs.view_owner import FileOwner
 from aegis_cluster.cli.programs.view_replacement import ViewReplacement
-from aegis_cluster.cli.programs.view_signals import plan_ahead, signal_tables
+from aegis_cluster.cli.programs.view_signals import needs_of, plan_ahead
 from aegis_cluster.cli.runner.program import Program
 from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.databases.address import Address
 from aegis_cluster.databases.names import name_of
-from aegis_cluster.errors import AegisError, ConfigError
+from aegis_cluster.errors import AegisError, ConfigError, SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.removal.view_tables import drop_removed_views
 from aegis_cluster.stream import StreamProcessor, TableSink
+from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.node_specs import WriteTable
 from aegis_cluster.stream.runtime import membership
 from aegis_cluster.stream.tables.specs import NO_TABLE, CapturedTable, View
+from aegis_cluster.versions import READ_COLUMNS, supports_feature
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.cdc.signals import SignalChoice
+    from aegis_cluster.cli.programs.view_files import GivenViews
     from aegis_cluster.cli.runner.program import Host
 
 RETENTION: Final = "7d"
@@ -59,6 +62,13 @@ PAUSE_S_MAX = 2.0
 def feed_of(application_id: str) -> str:
     """Views have their own feed, since another one would lose the tables that no view names."""
     return f"{application_id}-source"
+
+
+async def with_stored_dialects(
+    engine: StreamingEngine, given: GivenViews, application_id: str, refresh: Seconds | None
+) -> GivenViews:
+    stored = await Application(engine, application_id).deployment()
+    return await asyncio.to_thread(given.keeping_dialects, stored, feed_of(application_id), refresh)
 
 
 class ViewsProgram(Program):
@@ -97,17 +107,37 @@ class ViewsProgram(Program):
         self._feed = feed_of(self._application_id)
 
     def load(self) -> None:
+        try:
+            self._build(self._given)
+        except (ConfigError, SourceError, SourceUnavailable) as error:
+            if self._given.dialect is not None:
+                raise
+            try:  # the views may be stored in the other dialect, which only the cluster knows
+                self._build(replace(self._given, dialect="duckdb"))
+            except ConfigError:
+                raise error from None
+
+    async def _keep_dialects(self, engine: StreamingEngine) -> None:
+        if self._given.dialect is None:
+            given = await with_stored_dialects(
+                engine, self._given, self._application_id, self._refresh
+            )
+            if given != self._built:
+                await in_thread_to_end(partial(self._build, given))
+
+    def _build(self, given: GivenViews) -> None:
+        self._built: GivenViews | None = None
         options = self._options
         self._pause_s = 0.0
         freshness_s = arguments.seconds(options.get("view_freshness") or 0)
         if freshness_s > 0 and isinstance(source_at(self._given.source), PostgresSource):
             self._pause_s = min(freshness_s, PAUSE_S_MAX)
             options = options | {"view_freshness": freshness_s - self._pause_s or None}
-        self._processor = StreamProcessor(None, self._application_id, **options)
+        self._processor = StreamProcessor(None, self._application_id, on_edit="rebuild", **options)
         self._replacement = replacement = ViewReplacement.of(
             self._given, self._into, self._application_id, is_asked=self._replaces
         )
-        self._views = (replacement.given if replacement else self._given).read()
+        self._views = (replacement.given if replacement else given).read()
         if replacement is not None:
             replacement.check(self._views, is_asked=self._replaces)
         if unknown := self._given.min_intervals.keys() - {"", *(v.name for v in self._views)}:
@@ -115,7 +145,7 @@ class ViewsProgram(Program):
                 f"--min-interval names {min(unknown)!r}, which is no view of {self._given}."
             )
         for view in self._views:
-            table = self._given.add(view, self._processor, self._feed, self._refresh)
+            table = given.add(view, self._processor, self._feed, self._refresh)
             into = replacement.address_of(view) if replacement else self._into
             table.sink(TableSink(into, view.name, migrate=True))
         specs = (node.spec for node in self._processor.topology.nodes)
@@ -134,8 +164,10 @@ class ViewsProgram(Program):
             name=self._feed, tables=tables, descendants=True, on_lost_slot="snapshot",
         )  # fmt: skip
         self._config = ConnectorConfig(source, TopicConfig(retention=RETENTION), {})
+        self._built = given
 
     async def run(self, engine: StreamingEngine, host: Host) -> None:
+        await self._keep_dialects(engine)
         config = self._config
         capture = capturing.CDCEngine(engine, config.source, topic=config.topic, skip=self._skip)
         capture.tuning = capturing.Tuning(self._pause_s, BUFFER_SIZE, await self._signals(engine))
@@ -166,16 +198,14 @@ class ViewsProgram(Program):
                 error.add_note(advice)
             raise
 
-    async def _signals(self, engine: StreamingEngine) -> SignalChoice | None:
+    async def _signals(self, engine: StreamingEngine) -> SignalChoice:
         views = [node.spec for node in self._processor.topology.views]
-        is_possible = (
-            self._given.dialect == "source"
-            and await in_thread_to_end(partial(plan_ahead, views, self._given.source, self._feed))
-            and not all(view.origin.needs_rows for view in views)
-        )
-        return partial(signal_tables, views) if is_possible else None
+        await in_thread_to_end(partial(plan_ahead, views, self._given.source, self._feed))
+        may_narrow = supports_feature(READ_COLUMNS, engine.cluster.metadata.release)
+        return partial(needs_of, views, may_narrow=may_narrow)
 
     async def find_parts(self, engine: StreamingEngine) -> FoundParts:
+        await self._keep_dialects(engine)
         return FoundParts([*planners_of(self._config, engine), *self._processor.planners()])
 
     def _advice_for(self, error: str) -> str:
@@ -186,8 +216,8 @@ class ViewsProgram(Program):
                 "Here, that is --name. To keep the name and the tables, run"
                 f" `aegis {shlex.join(words)} --source URL`, and start again."
             )
-        if " is wrong. " in error and self._given.dialect is None:
-            return OTHER_DIALECT
+        if "has replaced this version" in error:
+            return "Here, stop the commands that run the other version, and start again."
         if "skip = [" in error:
             return "Here, that is --skip ID. This command cannot leave out columns."
         if shared := [name for name in self._shared if f"Table {name} has rows" in error]:

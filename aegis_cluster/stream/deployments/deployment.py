@@ -51,6 +51,7 @@ class StoredStep(Struct, frozen=True):
     functions: for a step of a stream, the fingerprints on which its state depends, by their role.
     version: of its state, which `convert=` raises.
     converter: the fingerprint of the function for that version.
+    dialect: of a view, "source" or "duckdb"; empty if a release up to 0.7 has stored it.
     """
 
     name: str
@@ -64,6 +65,7 @@ class StoredStep(Struct, frozen=True):
     functions: dict[str, str] = field(default_factory=dict)
     version: int = 0
     converter: str = ""
+    dialect: str = ""
 
     @property
     def is_live(self) -> bool:
@@ -72,6 +74,10 @@ class StoredStep(Struct, frozen=True):
     @property
     def is_output(self) -> bool:
         return self.shape.startswith("TableOutput")
+
+    @property
+    def is_view(self) -> bool:
+        return self.shape.startswith("View ")
 
     @property
     def is_table_sink(self) -> bool:
@@ -257,6 +263,7 @@ def stored_steps(topology: Topology) -> tuple[StoredStep, ...]:
             fingerprints.of_state(node),
             max(node.converters, default=0),
             fingerprints.of_converter(node),
+            node.spec.dialect if isinstance(node.spec, View) else "",
         )
         for topic in topology.task_topics
         for node in topology.stateful(topic)

@@ -315,7 +315,7 @@ def _is_replaced(
 
 def _is_edited_view(old: StoredStep, new: StoredStep | None) -> bool:
     """A view's text says all that it does, so an edit needs no new revision."""
-    return old.shape.startswith("View ") and (new is None or new.shape != old.shape)
+    return old.is_view and (new is None or new.shape != old.shape)
 
 
 def _is_removed(old: StoredStep, new: StoredStep | None, *, is_revised: bool) -> bool:

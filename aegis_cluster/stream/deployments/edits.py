@@ -227,13 +227,25 @@ def _outdated(diff: Diff, status: DeploymentStatus) -> set[str]:
     }
 
 
-def refusals(diff: Diff, why: str) -> Iterator[str]:
+def _replaced_views(diff: Diff, status: DeploymentStatus) -> list[str]:
+    """Return the views that would go back to an earlier version. With `on_edit="rebuild"` they may,
+    once the later version has no workers that would undo it."""
+    if not diff.is_replaced or (diff.settings.on_edit == "rebuild" and not status.has_workers):
+        return []
+    old, new = (
+        {(name, step.shape) for name, step in steps.items() if step.is_view}
+        for steps in (diff.old, diff.new)
+    )
+    return [name for name, _ in old ^ new]
+
+
+def refusals(diff: Diff, status: DeploymentStatus, why: str) -> Iterator[str]:
     """Yield a refusal for the edits that nothing accounts for.
 
     why: the `obstacle` to computing them again, if there is one.
     """
     revise = f"give the StreamProcessor revision={diff.stored.revision + 1}"
-    tables = [name.partition("/")[0] for name in diff.edited]
+    tables = [name.partition("/")[0] for name in diff.edited] + _replaced_views(diff, status)
     streams = [n for n in diff.edited_streams if not mismatch(diff.adapted(n), diff.new[n])]
     if len(streams) < len(diff.edited_streams):  # a misfit is refused with its own remedies
         streams = []

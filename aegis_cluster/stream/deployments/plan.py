@@ -132,7 +132,7 @@ class DeploymentComparison:
             if _is_shown(changes, name, decision)
         )
         warnings = [*table_losses.shared_table_warnings(changes)]
-        refusals += edits.refusals(changes, obstacle)
+        refusals += edits.refusals(changes, status, obstacle)
         self.fill = fill
         self.incomplete_sinks = table_losses.incomplete_sinks(changes, status, fill)
         self.plan = Plan(
@@ -268,7 +268,7 @@ def _changes(diff: Diff) -> Iterator[str]:
             continue
         old = diff.old[name]
         if old.shape != step.shape and not step.is_automatic:
-            is_view = old.shape.startswith("View ") and step.shape.startswith("View ")
+            is_view = old.is_view and step.is_view
             edit = f"was {old.shape} and is {step.shape}"
             yield f"{name} {'has another query or key' if is_view else edit}"
         for role in diff.edited_roles(name):

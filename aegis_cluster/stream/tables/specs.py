@@ -150,6 +150,10 @@ class View(TableSpec):
     parsers: tuple[tuple[int, Callable[[Any], Any]], ...] | None = None
 
     @property
+    def dialect(self) -> str:
+        return "duckdb" if self.origin is None else "source"
+
+    @property
     def feeds(self) -> list[str]:
         """The feeds whose tables the view reads."""
         return sorted({source.topic for source in self.sources if source.table})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Mapping, Sequence
+from functools import lru_cache
 from hashlib import blake2b
 from textwrap import dedent
 from typing import TYPE_CHECKING, Final
@@ -74,6 +75,24 @@ def view_of(
         key=key,
         refresh_ms=min(intervals, default=None),
     )
+
+
+@lru_cache(maxsize=256)
+def names_of_others(queries: tuple[tuple[str, str], ...], source: ViewSource) -> frozenset[str]:
+    """Return the names, in lower case, that some queries use only for other tables' columns."""
+    trees = [syntax.query_of(text) for _, text in queries]
+    own, others = set[str](), set[str]()
+    for table in (table for tree in trees for table in tables_in(tree)):
+        path = table["qualified_name"]["path"]
+        (own if path == source.path else others).add((table["alias"] or path[-1]).lower())
+    foreign, possible = set[str](), set[str]()
+    for node in (node for tree in trees for node in nodes_in(tree)):
+        possible.update(map(str.lower, node.get("using_columns", ())))
+        if syntax.is_column(node):
+            first, *rest = map(str.lower, node["column_names"])
+            possible.add(first)
+            (foreign if first in others - own else possible).update(rest)
+    return frozenset(foreign - possible)
 
 
 def _with_topics(name: str, types: Mapping[str, str], topics: Sequence[str]) -> dict[str, str]:

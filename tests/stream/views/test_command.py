@@ -16,7 +16,12 @@ def program(tmp_path, source, into):
     file = tmp_path / "views.sql"
     file.write_text("CREATE MATERIALIZED VIEW orders AS SELECT id FROM orders")
     return ViewsProgram(
-        GivenViews(file, source), into, "Daily-views", refresh=None, view_memory=None, skip=()
+        GivenViews(file, source, (), "duckdb"),
+        into,
+        "Daily-views",
+        refresh=None,
+        view_memory=None,
+        skip=(),
     )
 
 

@@ -34,14 +34,15 @@ def view_in_dialect(
     """Return the spec of a view, without its inputs; see `StreamProcessor.sql`."""
     if dialect != "source":
         if source is not None:
-            raise ConfigError(f'View {name}: source= needs dialect="source".', key="source")
+            text = f"View {name}: DuckDB's dialect reads only the feed, so leave source= out."
+            raise ConfigError(text, key="source")
         view = view_of(name, text, earlier, feed=feed, key=key, refresh_ms=refresh_ms, types=types)
         if other := next((n for n, _ in view.queries[:-1] if earlier[n].origin), None):
             raise _mixed(name, other)
         return replace(view, has_dialect=dialect is not None)
     if not isinstance(source, str | os.PathLike) or types:
         raise ConfigError(
-            f'View {name}: dialect="source" needs the address of its database as source=, and'
+            f"View {name}: its source's dialect needs the address of the database as source=, and"
             " takes no types=.",
             key="source",
         )

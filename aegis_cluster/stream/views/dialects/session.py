@@ -21,6 +21,7 @@ def unchanged(value: Any) -> Any:
 
 
 ANY_TABLE: Final = "*"
+ANY_COLUMN: Final = "*"
 
 
 class ResultColumn(NamedTuple):
@@ -50,6 +51,8 @@ class ViewOutline(NamedTuple):
     definitions: changes with the settings, and with the views, functions and policies that it uses.
     not_null: the columns that are known to have no nulls.
     polled: the names of all tables that it may read, also `ANY_TABLE`; none if it reads more.
+    columns_read: each table and column that it may read, also `ANY_TABLE` and `ANY_COLUMN`. A
+        table of which it only counts the rows has an empty name as its column.
     """
 
     tables: tuple[str, ...]
@@ -60,6 +63,7 @@ class ViewOutline(NamedTuple):
     definitions: Hashable = None
     not_null: frozenset[str] = frozenset()
     polled: frozenset[str] = frozenset()
+    columns_read: frozenset[tuple[str, str]] = frozenset()
 
 
 class CapturedInput(NamedTuple):

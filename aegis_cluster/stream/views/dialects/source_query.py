@@ -16,6 +16,7 @@ from aegis_cluster.databases.address import Address
 from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
 from aegis_cluster.schemas.catalog import ONLY_SIGNALS
 from aegis_cluster.stream.views.database import ViewError, bind_view
+from aegis_cluster.stream.views.dialects.hiding import require_visible
 from aegis_cluster.stream.views.dialects.macros import expanded_size
 from aegis_cluster.stream.views.dialects.session import CapturedInput, ResultColumn, SourceSession
 from aegis_cluster.stream.views.inputs import TableInput
@@ -88,7 +89,7 @@ class SourceQuery:
     objection: why its translation is not to be used, if a verification has found a reason.
     outline: as of the last plan, with the tables that were captured at the start.
     confirmed: the last request of a waiter after which `observe` has seen the source.
-    needs_rows: whether any of its plans has had a translation.
+    needed: by source, the columns that its translations have read; empty if it has had none.
     """
 
     def __init__(self, address: str, text: str, definition: ViewDefinition, feed: str) -> None:
@@ -98,7 +99,7 @@ class SourceQuery:
         self.definition = definition
         self.objection = ""
         self.confirmed = 0
-        self.needs_rows = False
+        self.needed: dict[str, frozenset[str]] = {}
         self.min_interval_ms = 0
         self.replica: str | None = None
         with session_at(address) as session:
@@ -139,21 +140,28 @@ class SourceQuery:
     def plan(self, view: View, catalogs: Mapping[str, Catalog]) -> ViewPlan:
         """Ask the source, unless nothing has changed since the last call. Raises `ViewError`."""
         catalog = catalogs[view.feeds[0]]
-        found = {source.table: _captured(catalog, source.table) for source in view.sources}
-        parts = (part for table in found.values() if table for part in catalog.parts(table))
-        has_rows = not any(part.obstacle for part in parts)
-        inputs = found, has_rows, self.premises
+        found = {
+            source.table: _captured(catalog.with_rows, source.table) for source in view.sources
+        }
+        present = {name: _columns_with_rows(catalog, name) for name in found}
+        hiding = [table for table in catalog.tables if table.hidden or table.is_filtered]
+        inputs = found, present, hiding, self.premises
         if self._known is None or self._known[0] != inputs:
             try:
                 with session_at(self.address) as session:
-                    plan = self._plan(session, view, catalog.connector, found)
+                    plan = self._plan(session, view, catalog, found)
             except SourceUnavailable:
+                require_visible(self.outline, catalog, self._feed)
                 way = f"it is checked once {self.title} answers"
                 return ViewPlan(way, self.outline.columns, is_provisional=True)
             except SourceError as error:
                 raise ViewError(str(error).rstrip(".")) from error
-            self.needs_rows |= plan.view is not None
-            if plan.view is not None and not has_rows:
+            read = {
+                name: frozenset(column.name for column in given.columns if column.name)
+                for name, given in zip(found, plan.inputs, strict=False)
+            }
+            self.needed = self.needed | {n: read[n] | self.needed.get(n, read[n]) for n in read}
+            if any((there := present[n]) is None or not read[n] <= there for n in read):
                 way = f"computed by {self.title}, until its feed has the rows of its tables"
                 plan = ViewPlan(way, plan.columns)
             self._known = inputs, plan
@@ -163,10 +171,11 @@ class SourceQuery:
         self,
         session: SourceSession,
         view: View,
-        connector: str,
+        catalog: Catalog,
         found: Mapping[str, CatalogTable | None],
     ) -> ViewPlan:
         outline = session.outline(self.text, self._feed)
+        require_visible(outline, catalog, self._feed)
         if lost := [name for name in view.key if name not in [c.name for c in outline.columns]]:
             raise ViewError(f"It has no column {lost[0]!r} for its key any more")
         captured = {_unqualified(name) for name, table in found.items() if table is not None}
@@ -187,7 +196,7 @@ class SourceQuery:
                 raise Unsupported(outline.varying)
             paths = (".".join(map(quoted, source.path)) for source in view.sources)
             translation = session.translate(self.text, [*map(CapturedInput, paths, tables)])
-            return _translated(view, translation, connector, tables, outline.columns)
+            return _translated(view, translation, catalog.connector, tables, outline.columns)
         except Unsupported as error:
             reason = str(error)
         except RecursionError:
@@ -199,7 +208,8 @@ def _essentials(outline: ViewOutline) -> object:
     """Return what differs between two outlines only after a migration that concerns the query."""
     tables = frozenset(map(_unqualified, outline.tables))
     columns = tuple((column.name, column.declared) for column in outline.columns)
-    return tables, columns, outline.unfollowed, outline.varying, outline.definitions
+    reads = outline.unfollowed, outline.varying, outline.columns_read
+    return tables, columns, reads, outline.definitions
 
 
 def _unqualified(table: str) -> str:
@@ -215,6 +225,14 @@ def _captured(catalog: Catalog, name: str) -> CatalogTable | None:
     parts = catalog.parts(found[0])
     is_whole = all(part.record_key and part.obstacle in ("", ONLY_SIGNALS) for part in parts)
     return found[0] if is_whole else None
+
+
+def _columns_with_rows(catalog: Catalog, name: str) -> set[str] | None:
+    """Return the columns that the feed has of a table; None unless it has its rows."""
+    table = _captured(catalog, name)
+    if table is None or any(part.obstacle for part in catalog.parts(table)):
+        return None
+    return {column.name for column in table.columns}
 
 
 def _translated(

@@ -15,8 +15,11 @@ from aegis_cluster.errors import UnsupportedPayload
 from aegis_cluster.stream.common import verbatim
 from aegis_cluster.stream.node_specs import WriteTable
 from aegis_cluster.stream.tables.logged import outputs_to_tables
+from aegis_cluster.stream.views.dialects.answers import AnswerRows
+from aegis_cluster.stream.views.dialects.hiding import ReadsHidden
 from aegis_cluster.stream.views.dialects.macros import guard_in
 from aegis_cluster.stream.views.dialects.recomputation import Recomputation, SourceOutcome
+from aegis_cluster.stream.views.dialects.session import SourceAnswer
 from aegis_cluster.stream.views.failures import QueryFailed, ViewError
 from aegis_cluster.stream.views.step import ViewReading, ViewStep
 
@@ -24,7 +27,6 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.common.columns import Columns
     from aegis_cluster.stream.operators.steps import Step
     from aegis_cluster.stream.views.database import Examples
-    from aegis_cluster.stream.views.dialects.answers import AnswerRows
     from aegis_cluster.stream.views.dialects.source_query import SourceQuery, ViewPlan
 
 LOG = logging.getLogger(__name__)
@@ -47,6 +49,7 @@ class SourceViewStep(ViewStep):
         """The failure of its translation."""
         self._follow_at_ms = 0
         self._is_provisional = False
+        self._shows_hidden = False
         self._source_plan: ViewPlan | None = None
         self._premises = self._query.premises
         self._confirmed = 0
@@ -106,6 +109,7 @@ class SourceViewStep(ViewStep):
         try:
             plan = await self._views.in_thread(self._query.plan, self._view, catalogs)
         except ViewError as error:
+            self._shows_hidden = isinstance(error, ReadsHidden)
             return ViewReading(None, problem=str(error))
         self._is_provisional = plan.is_provisional
         self._follow_at_ms = 0
@@ -127,6 +131,10 @@ class SourceViewStep(ViewStep):
 
     async def _attempt(self) -> None:
         if self._problem:
+            if self._shows_hidden and self.has_result:
+                nothing = SourceAnswer(self._query.outline.columns, ())
+                await self._store_rows(AnswerRows(nothing, self._view.key))
+            self._shows_hidden = False
             self.stop_computing()
             self.served = self.requested
             await super()._attempt()

@@ -93,7 +93,7 @@ class Command(RunningViews):
 
 
 @asynccontextmanager
-async def started(directory, source, queries, dialect="source", **options):
+async def started(directory, source, queries, dialect=None, **options):
     file = directory / "app.sql"
     file.write_text("".join(f"CREATE MATERIALIZED VIEW {n} AS {q};" for n, q in queries.items()))
     into = f"sqlite:{directory}/report.db"
@@ -104,6 +104,7 @@ async def started(directory, source, queries, dialect="source", **options):
     async with StreamingEngine.open(directory / "data") as engine:
         command = Command(engine, source, into, queries)
         command.is_started = asyncio.Event()
+        command.program = program
         async with background_tasks(program.run(engine, command)) as (running,):
             await until(lambda: command.is_started.is_set() or running.done())
             if running.done():

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import time
-from collections.abc import Hashable, Sequence
+from collections.abc import Collection, Hashable, Sequence
 from contextlib import ExitStack, closing, suppress
 from datetime import date, datetime
 from decimal import Decimal
@@ -26,8 +27,10 @@ from aegis_cluster.stream.common import verbatim
 from aegis_cluster.stream.views.definitions import ViewDefinition, with_views
 from aegis_cluster.stream.views.dialects.mysql.rules import MySQLRules
 from aegis_cluster.stream.views.dialects.parsed.queries import ParsedTranslation
-from aegis_cluster.stream.views.dialects.parsed.trees import key_names, parsed
+from aegis_cluster.stream.views.dialects.parsed.trees import columns_read, key_names, parsed
 from aegis_cluster.stream.views.dialects.session import (
+    ANY_COLUMN,
+    ANY_TABLE,
     ResultColumn,
     SourceAnswer,
     SourceSession,
@@ -91,11 +94,18 @@ _VIEW_HASHES: Final = """
 SELECT TABLE_NAME, CRC32(VIEW_DEFINITION) FROM information_schema.VIEWS
 WHERE TABLE_SCHEMA = DATABASE()
 """
-_SETTINGS: Final = """
-SELECT @@{0}.sql_mode, @@{0}.time_zone, @@{0}.div_precision_increment, @@{0}.lc_time_names,
-    @@{0}.group_concat_max_len, @@{0}.default_week_format
+_COLUMN_HASHES: Final = """
+SELECT TABLE_NAME, SUM(CRC32(CONCAT_WS(' ', COLUMN_NAME, ORDINAL_POSITION, COLUMN_TYPE,
+    COLLATION_NAME, GENERATION_EXPRESSION)))
+FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = DATABASE() GROUP BY TABLE_NAME
 """
-"""Selects the settings on which answers depend. A new session gets the `GLOBAL` ones."""
+_SETTINGS: Final = frozenset({
+    "sql_mode", "time_zone", "system_time_zone", "div_precision_increment", "lc_time_names",
+    "group_concat_max_len", "default_week_format", "block_encryption_mode", "max_sort_length",
+    "default_regex_flags", "old_mode", "max_recursive_iterations", "cte_max_recursion_depth",
+    "windowing_use_high_precision", "character_set_collations",
+})  # fmt: skip
+"""The settings on which answers depend, besides those that a query names."""
 _WRITERS: Final = """
 SELECT OWNER_THREAD_ID, OWNER_EVENT_ID FROM performance_schema.metadata_locks
 WHERE OBJECT_SCHEMA = DATABASE() AND LOCK_TYPE = 'SHARED_WRITE' AND OBJECT_NAME IN ({})
@@ -144,6 +154,7 @@ class MySQLSession(SourceSession):
         texts = [query, *(view.query for view in self._views(query, listed))]
         tables = set()
         unfollowed = ""
+        reads_unknown = False
         for schema, name in sorted({table for text in texts for table in self._tables_in(text)}):
             found = [each for each in listed if each.lower() == name.lower()]
             for each in [name] if name in listed else found:
@@ -152,8 +163,10 @@ class MySQLSession(SourceSession):
                     tables.add(each)
                 elif kind != "VIEW" or self._definition(each) is None:
                     unfollowed = f"{each}, which has no primary key, or is no ordinary table"
+                    reads_unknown |= kind == "VIEW"
             if schema not in ("", self._address.database):
                 unfollowed = f"{schema}.{name}, which is in another database"
+                reads_unknown = True
         called = {name for text in texts for name in _called_in(text)}
         routines = self._ask("SELECT DISTINCT LOWER(ROUTINE_NAME) FROM information_schema.ROUTINES")
         stored = sorted(called & {name for (name,) in routines})
@@ -162,15 +175,25 @@ class MySQLSession(SourceSession):
         key = key_names(query, MYSQL, [column.name for column in columns])
         if any(column.name in key and column.kind == "JSON" for column in columns):
             key = ()
+        read = {each for text in texts for each in columns_read(text, MYSQL)}
+        if reads_unknown or stored:
+            read.add((ANY_TABLE, ANY_COLUMN))
         return ViewOutline(
             tuple(sorted(tables)),
             columns,
             key,
             unfollowed,
             varying and f"{varying}()",
-            (*texts, *map(tuple, self._ask(_SETTINGS.format("SESSION")))),
+            self._definitions_of(texts, tables),
             frozenset(column.name for column in columns if not column.may_be_null),
+            columns_read=frozenset(read),
         )
+
+    def _definitions_of(self, texts: Sequence[str], tables: Collection[str]) -> Hashable:
+        words = {word for text in texts for word in re.findall(r"@@(?:\w+\.)?(\w+)", text.lower())}
+        settings = (row for row in self._ask("SHOW VARIABLES") if row[0] in _SETTINGS | words)
+        columns = (row for row in self._ask(_COLUMN_HASHES) if row[0] in tables)
+        return *texts, frozenset(map(tuple, (*settings, *columns)))
 
     def _tables_in(self, query: str) -> set[tuple[str, str]]:
         """Return the database and the name of all that a query may read."""
@@ -305,7 +328,9 @@ class MySQLSession(SourceSession):
         return log_end(self._connection)
 
     def definitions_version(self) -> Hashable:
-        queries = _VIEW_HASHES, _SETTINGS.format("GLOBAL")
+        # A new session gets the global settings. Those of GTIDs change with each commit.
+        settings = "SHOW GLOBAL VARIABLES WHERE Variable_name NOT LIKE 'gtid%'"
+        queries = _VIEW_HASHES, _COLUMN_HASHES, settings
         return frozenset(tuple(row) for query in queries for row in self._ask(query))
 
     def answer(self, query: str) -> SourceAnswer:

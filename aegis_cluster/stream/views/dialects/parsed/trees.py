@@ -10,6 +10,7 @@ import sqlglot
 from sqlglot import exp
 
 from aegis_cluster.schemas.catalog import MYSQL, POSTGRES, SQLITE
+from aegis_cluster.stream.views.dialects.session import ANY_COLUMN, ANY_TABLE
 from aegis_cluster.stream.views.lexemes import lexemes_in
 from aegis_cluster.stream.views.syntax import Unsupported
 
@@ -30,6 +31,27 @@ def parsed(query: str, connector: str, functions: Collection[str] = ()) -> Any:
         return sqlglot.parse_one(query, read=DIALECTS[connector])
     except (sqlglot.errors.SqlglotError, RecursionError):
         raise Unsupported("syntax that sqlglot does not know") from None
+
+
+def columns_read(query: str, connector: str) -> set[tuple[str, str]]:
+    """Return `ViewOutline.columns_read`. A name without its table counts for all tables."""
+    try:
+        tree = parsed(query, connector)
+    except Unsupported:
+        return {(ANY_TABLE, ANY_COLUMN)}
+    joins = [*tree.find_all(exp.Join)]
+    anywhere = {"", *(name.name for join in joins for name in join.args.get("using") or ())}
+    if any(join.method == "NATURAL" for join in joins):
+        anywhere.add(ANY_COLUMN)
+    found = set()
+    for table in tree.find_all(exp.Table):
+        owners = "", table.alias_or_name.lower()
+        names = {each.name for each in tree.find_all(exp.Column) if each.table.lower() in owners}
+        select = table.parent_select
+        if select is None or any(isinstance(each, exp.Star) for each in select.expressions):
+            names.add(ANY_COLUMN)
+        found |= {(table.name, name) for name in names | anywhere}
+    return found
 
 
 def require_only(node: Any, *fields: str) -> None:

@@ -28,10 +28,10 @@ WITH RECURSIVE called (oid) AS (
     WHERE p.oid >= 16384 AND callee.oid >= 16384 AND p.prolang NOT IN (12, 13) AND (
         lower(callee.proname) = ANY (regexp_split_to_array(lower(p.prosrc), '[^[:alnum:]_$]+'))
         OR p.prosqlbody::text ~ ('funcid ' || callee.oid || ' ')))
-SELECT proname, proargtypes::oid[]::int8[], provolatile, has_query, version FROM pg_proc, (
+SELECT proname, proargtypes::oid[]::int8[], provolatile, has_query FROM pg_proc, (
     SELECT bool_or(prosqlbody::text ~ 'RANGETBLREF' OR prosrc ~* '\m(from|execute|table)\M'
-        OR provolatile <> 'i' AND oid <> %s) IS TRUE, string_agg(p.xmin::text, ' ' ORDER BY oid)
-    FROM called JOIN pg_proc p USING (oid)) AS bodies (has_query, version)
+        OR provolatile <> 'i' AND oid <> %s) IS TRUE
+    FROM called JOIN pg_proc p USING (oid)) AS bodies (has_query)
 WHERE oid = %s
 """
 """The functions that a body names count too. The languages 12 and 13 are compiled."""
@@ -93,7 +93,6 @@ class PgFunction(NamedTuple):
     title: for people.
     volatility: as in `pg_proc`.
     has_query: whether its body, or a function that it calls, may read a table.
-    version: changes with those bodies.
     """
 
     name: str
@@ -102,7 +101,6 @@ class PgFunction(NamedTuple):
     is_built_in: bool
     volatility: str = "i"
     has_query: bool = False
-    version: str = ""
 
 
 class PgRelation(NamedTuple):
@@ -156,12 +154,12 @@ class PgObjects:
         return PgType(oid, name, title, item, size, kind == "p", tuple(members))
 
     def _function(self, oid: int) -> PgFunction:
-        ((name, arguments, volatility, has_query, version),) = self._ask(_FUNCTION, oid, oid, oid)
+        ((name, arguments, volatility, has_query),) = self._ask(_FUNCTION, oid, oid, oid)
         types = [*map(self.type, arguments)]
         title = f"{name}({', '.join(kind.title for kind in types)})"
         signature = _signature(oid, name, types)
         is_built_in = oid < FIRST_USER_OID
-        return PgFunction(name, signature, title, is_built_in, volatility, has_query, version)
+        return PgFunction(name, signature, title, is_built_in, volatility, has_query)
 
     def _operator(self, oid: int) -> PgFunction:
         query = "SELECT oprname, oprleft, oprright FROM pg_operator WHERE oid = %s"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.cdc.postgres.types import FIRST_USER_OID
 from aegis_cluster.stream.views.dialects.postgres import trees
 from aegis_cluster.stream.views.dialects.postgres.trees import PgNode, nodes_below, results_of
-from aegis_cluster.stream.views.dialects.session import ANY_TABLE
+from aegis_cluster.stream.views.dialects.session import ANY_COLUMN, ANY_TABLE
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.views.dialects.postgres.objects import PgFunction, PgObjects
@@ -24,6 +24,8 @@ _OF_THE_DATABASE: Final = re.compile(
 )
 _LAST_OF_THE_CLOCK: Final = 8
 """The later kinds of `SQLVALUEFUNCTION` are names, such as `current_user`."""
+_WHOLE_ROW: Final = 7
+"""The member of `selectedCols` for a whole row. The columns follow by their numbers."""
 
 
 class PgDependencies:
@@ -38,8 +40,12 @@ class PgDependencies:
         self.tables: list[str] = []
         self.unfollowed = ""
         self.varying = ""
+        self.reads_settings = False
+        self.has_own_functions = False
+        self._columns: set[tuple[str, str]] = set()
+        self._reads_unknown = False
         self.versions: set[str] = set()
-        """The versions of the relations and functions that it uses."""
+        """The versions of the relations that it reads, and how its columns were resolved."""
         for node in self._nodes(query):
             self._note(node)
         relations = [*map(objects.relation, self._seen)]
@@ -52,6 +58,11 @@ class PgDependencies:
     def polled(self) -> frozenset[str]:
         return frozenset(() if self._reads_server else self._read_names)
 
+    @property
+    def columns_read(self) -> frozenset[tuple[str, str]]:
+        is_open = self._reads_unknown or self._reads_server
+        return frozenset([*self._columns, *[(ANY_TABLE, ANY_COLUMN)] * is_open])
+
     def _nodes(self, query: PgNode) -> Iterator[PgNode]:
         for node in nodes_below(query):
             yield node
@@ -61,6 +72,7 @@ class PgDependencies:
                 relation = self._objects.relation(node["relid"])
                 self.versions.add(relation.version)
                 self._reads_server |= node["relid"] < FIRST_USER_OID or node["relkind"] == "S"
+                self._reads_unknown |= node["relkind"] in ("m", "f")
                 self._read_names.add(relation.name)
                 if relation.has_policies:
                     self._read_names.add(ANY_TABLE)
@@ -72,6 +84,14 @@ class PgDependencies:
                     self.tables.append(relation.feed_name)
 
     def _note(self, node: PgNode) -> None:
+        if "selectedCols" in node and node.get("relid"):
+            table = self._objects.relation(node["relid"]).full_name
+            names = {0: ANY_COLUMN} | self._objects.attributes(node["relid"])
+            members = node["selectedCols"][1:]  # a set begins with a letter
+            self._columns.add((table, ""))
+            self._columns.update((table, names.get(n - _WHOLE_ROW, "")) for n in members)
+        if node["node"] == "VAR":
+            self.versions.add(f"{node['varattno']} {node['vartype']} {node['varcollid']}")
         if node["node"] == "SQLVALUEFUNCTION" and node["op"] <= _LAST_OF_THE_CLOCK:
             self.varying = "the current date or time"
         for field in _FUNCTION_FIELDS:
@@ -81,16 +101,18 @@ class PgDependencies:
     def _note_function(self, function: PgFunction) -> None:
         name = f"{function.name}()"
         if function.is_built_in:
+            self.reads_settings |= function.name == "current_setting"
             if _OF_THE_DATABASE.fullmatch(function.name):
                 self.unfollowed = f"{name}, which reads the database"
                 self._reads_server = True
             if function.volatility == "v" or _OF_THE_CLOCK.fullmatch(function.signature):
                 self.varying = name
             return
-        self.versions.add(function.version)
+        self.has_own_functions = True
         if function.volatility != "i" or function.has_query:
             self.unfollowed = f"{name}, which may read any table"
             self._read_names.add(ANY_TABLE)
+            self._reads_unknown = True
         if function.volatility != "i":
             self.varying = name
 

@@ -88,29 +88,46 @@ SELECT concat_ws(' ', current_user, current_schemas(false), current_setting('Tim
     current_setting('lc_numeric'), current_setting('lc_time'), current_setting('row_security'),
     current_setting('default_text_search_config'), current_setting('timezone_abbreviations'),
     current_setting('standard_conforming_strings'), current_setting('transform_null_equals'),
-    current_setting('array_nulls'))
+    current_setting('array_nulls'), current_setting('xmlbinary'), current_setting('xmloption'),
+    current_setting('quote_all_identifiers'))
 """
 """Selects the settings on which answers depend."""
 _DEFAULTS: Final = """
-SELECT string_agg(setting, ' ' ORDER BY setting) FROM pg_db_role_setting, unnest(setconfig) setting
+SELECT concat(extract(epoch FROM pg_conf_load_time()), string_agg(setting, ' ' ORDER BY setting))
+FROM pg_db_role_setting, unnest(setconfig) setting
 WHERE setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
     AND setrole IN (0, (SELECT oid FROM pg_roles WHERE rolname = session_user))
 """
-"""Selects the settings that a new connection would get from its database and its role."""
+"""Selects the settings that a new connection would get from its server, database and role."""
 _ROLES: Final = """
 SELECT string_agg(concat_ws(' ', oid, rolsuper, rolbypassrls), ' ' ORDER BY oid) FROM pg_roles
 WHERE pg_has_role(oid, 'USAGE') AND (rolname = current_user OR NOT rolcanlogin)
 """
+_FUNCTIONS: Final = """
+SELECT sum(hashtextextended(xmin::text, 0)) FROM pg_proc
+WHERE oid >= 16384 AND NOT pg_is_other_temp_schema(pronamespace)
+"""
+_OTHER_OBJECTS: Final = """
+SELECT sum(hashtextextended(xmin::text, 0)) FROM (
+    SELECT xmin FROM pg_enum UNION ALL SELECT xmin FROM pg_cast WHERE oid >= 16384
+    UNION ALL SELECT xmin FROM pg_operator WHERE oid >= 16384
+    UNION ALL SELECT xmin FROM pg_collation WHERE oid >= 16384
+    UNION ALL SELECT xmin FROM pg_ts_config_map UNION ALL SELECT xmin FROM pg_ts_dict
+    UNION ALL SELECT a.xmin FROM pg_attribute a JOIN pg_class c ON c.oid = attrelid
+        WHERE relkind = 'c') AS written
+"""
+"""These seldom change, and any value or function may depend on them."""
 _DEFINITIONS_HASH: Final = f"""
-SELECT concat_ws(' ', sum(hashtextextended(version, 0)), ({_SETTINGS}), ({_DEFAULTS}), ({_ROLES}))
+SELECT concat_ws(' ', sum(hashtextextended(version, 0)), ({_SETTINGS}), ({_DEFAULTS}), ({_ROLES}),
+    ({_FUNCTIONS}), ({_OTHER_OBJECTS}))
 FROM (
     SELECT concat_ws(' ', oid, relnamespace, relname, relowner, relpersistence, relreplident,
         relrowsecurity, relforcerowsecurity, relacl, reloptions)
         FROM pg_class WHERE oid >= 16384 AND relpersistence <> 't' AND relkind <> 't'
     UNION ALL SELECT r.xmin::text FROM pg_rewrite r
         JOIN pg_class c ON c.oid = ev_class WHERE r.oid >= 16384 AND relpersistence <> 't'
-    UNION ALL SELECT xmin::text FROM pg_proc
-        WHERE oid >= 16384 AND NOT pg_is_other_temp_schema(pronamespace)
+    UNION ALL SELECT a.xmin::text FROM pg_attribute a JOIN pg_class c ON c.oid = attrelid
+        WHERE attrelid >= 16384 AND attnum > 0 AND relpersistence <> 't' AND relkind <> 'i'
     UNION ALL SELECT oid || nspname FROM pg_namespace WHERE nspname !~ '^pg_'
     UNION ALL SELECT indexrelid::text FROM pg_index JOIN pg_class c ON c.oid = indrelid
         WHERE c.oid >= 16384 AND relpersistence <> 't' AND (indisprimary OR indisreplident)
@@ -186,14 +203,18 @@ class PostgresSession(SourceSession):
             key = []
         varying = _moving_text(query) or found.varying
         names = tuple(column.name for column in key)
-        # Only what no feed follows can depend on roles, or on settings of the application's own.
-        settings = [_SETTINGS, _DEFAULTS, _ROLES] if found.unfollowed else [_SETTINGS]
-        definitions = frozenset(found.versions), *(self._ask(sql)[0][0] for sql in settings)
+        premises = [_SETTINGS, _OTHER_OBJECTS]
+        if found.unfollowed or found.reads_settings:
+            premises += [_DEFAULTS, _ROLES]
+        if found.has_own_functions:  # they may call others in ways that no catalog lists
+            premises.append(_FUNCTIONS)
+        definitions = frozenset(found.versions), *(self._ask(sql)[0][0] for sql in premises)
         not_null = frozenset(columns[n].name for n in not_null_places(tree, self._objects))
         tables = tuple(sorted(found.tables))
         return ViewOutline(
-            tables, columns, names, found.unfollowed, varying, definitions, not_null, found.polled
-        )
+            tables, columns, names, found.unfollowed, varying, definitions, not_null, found.polled,
+            found.columns_read,
+        )  # fmt: skip
 
     def _analyze(self, query: str) -> PgNode:
         """Return the tree of a query, which the server stores for a view that is rolled back."""

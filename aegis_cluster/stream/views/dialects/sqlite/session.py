@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Hashable, Sequence
 from contextlib import suppress
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,6 +21,8 @@ from aegis_cluster.stream.views.definitions import ViewDefinition, with_views
 from aegis_cluster.stream.views.dialects.parsed.queries import ParsedTranslation
 from aegis_cluster.stream.views.dialects.parsed.trees import key_names
 from aegis_cluster.stream.views.dialects.session import (
+    ANY_COLUMN,
+    ANY_TABLE,
     ResultColumn,
     SourceAnswer,
     SourceSession,
@@ -79,9 +81,12 @@ class SQLiteSession(SourceSession):
         tables = {name.lower(): name for name in user_tables(self._connection)}
         read: set[str] = set()
 
-        def note(action: int, table: Any, *_: Any) -> int:
+        columns_read: set[tuple[str, str]] = set()
+
+        def note(action: int, table: Any, column: Any, *_: Any) -> int:
             if action == sqlite3.SQLITE_READ:
                 read.add(table.lower())
+                columns_read.add((table, column))
             return sqlite3.SQLITE_OK
 
         self._connection.set_authorizer(note)
@@ -92,10 +97,15 @@ class SQLiteSession(SourceSession):
         whole = with_views(query, self._views(), SQLITE)
         names = {lexeme.identifier.lower() for lexeme in lexemes_in(whole, SQLITE)}
         # The authorizer is not asked about the columns of USING.
-        read |= tables.keys() & names if {"using", "natural"} & names else set()
+        if {"using", "natural"} & names:
+            read |= tables.keys() & names
+            joined = [ANY_COLUMN] if "natural" in names else names
+            columns_read.update(product(read, joined))
         listed = "SELECT lower(name) FROM pragma_table_list WHERE type <> 'view'"
         others = read & {name for (name,) in self._connection.execute(listed)} - tables.keys()
         others |= {name for name in read if name.startswith(("pragma_", "sqlite_"))}
+        if others:
+            columns_read.add((ANY_TABLE, ANY_COLUMN))
         return ViewOutline(
             tuple(sorted(tables[name] for name in read & tables.keys())),
             columns,
@@ -104,6 +114,7 @@ class SQLiteSession(SourceSession):
             _varying(whole),
             whole,
             self._not_null(whole, [tables[name] for name in read & tables.keys()]),
+            columns_read=frozenset(columns_read),
         )
 
     def _not_null(self, query: str, tables: Sequence[str]) -> frozenset[str]:
