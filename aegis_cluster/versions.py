@@ -153,8 +153,11 @@ HIDDEN_COLUMNS: Final = FormatFeature(
 READ_COLUMNS: Final = FormatFeature(
     "feeds of `aegis view run`", "rows with only the columns that views read", 8
 )
-VIEW_DIALECTS: Final = FormatFeature(
-    "topology topics of processors", "the dialect of each view", 8, is_passed_over=True
+DEPLOYMENT_DETAILS: Final = FormatFeature(
+    "topology topics of processors",
+    "the dialect of each view; the times of edits, and of the first rows of joined tables",
+    8,
+    is_passed_over=True,
 )
 FINGERPRINTS: Final = FormatFeature(
     "stored definitions, notes of projections and snapshots of aggregates",

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import asdict
+from collections.abc import Callable, Collection
+from dataclasses import asdict, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -16,6 +16,7 @@ from aegis_cluster.cli.output.terminal import say, write
 from aegis_cluster.cli.positions import START_HELP, hint_if_timestamp, parse_start
 from aegis_cluster.cli.removal.commands import remove_processor
 from aegis_cluster.cli.runner.command import LaunchSpec, LongRunningCommand, long_running
+from aegis_cluster.errors import TopologyChanged
 from aegis_cluster.monitoring.explain.findings import pluralize
 
 if TYPE_CHECKING:
@@ -119,12 +120,17 @@ async def skip(engine: StreamingEngine, app: str, failure_id: str) -> Output:
 @click.option(
     "--force", is_flag=True, help="Also replay messages that other steps or sinks then get twice."
 )
+@click.option(
+    "--late", is_flag=True, help="Also compute the steps with late records again, with their grace."
+)
 @cluster_command()
-async def replay(engine: StreamingEngine, make: Any, force: bool) -> Output:
+async def replay(engine: StreamingEngine, make: Any, force: bool, late: bool) -> Output:
     """Let a stopped processor process the messages of its dead letters again, each once.
 
     This starts the given version, and runs it to the end of its input. Open windows stay open.
     Nothing is published to the sources. A message that still fails gets a new dead letter.
+
+    A closed window has no state left. So to count late records, lengthen the grace, and add --late.
 
     \b
     Example:
@@ -132,12 +138,16 @@ async def replay(engine: StreamingEngine, make: Any, force: bool) -> Output:
     """
     from aegis_cluster.stream import StreamProcessor
     from aegis_cluster.stream.admin.failures import keeping_corrected
+    from aegis_cluster.stream.admin.letters import late_records
     from aegis_cluster.stream.deployments.application import Application
 
     processor = make(engine)
     app = processor.application_id
     await Application(engine, app).require_no_workers()
-    if (await StreamProcessor.plan(processor, engine)).refusals:  # also for a blocking one
+    lacking = await late_records(Application(engine, app))
+    if late and lacking:
+        await _recompute(engine, processor, lacking, force=force)
+    elif (await StreamProcessor.plan(processor, engine)).refusals:  # also for a blocking one
         processor.settings = await keeping_corrected(engine, processor.topology, processor.settings)
     async with await StreamProcessor.start(processor, engine) as running:
         done = await running.replay(force=force)
@@ -148,12 +158,34 @@ async def replay(engine: StreamingEngine, make: Any, force: bool) -> Output:
     ]
     for reason, count in done.left.items():
         lines.append(f"{count:,} dead letters are left: {reason.replace('; force', '; --force')}.")
+    if lacking:
+        records = pluralize(lacking.total(), "late record")
+        lines.append(
+            f"{', '.join(sorted(lacking))} was computed again, with {records}."
+            if late
+            else f"{app}.late had {records}. To count them, lengthen the grace, and add --late."
+        )
     return {
         "application_id": app,
         **asdict(done),
+        "replayed_late": lacking.total() * late,
         "failed": totals.skipped,
         "late": totals.late,
     }, lines
+
+
+async def _recompute(
+    engine: StreamingEngine, processor: Any, steps: Collection[str], *, force: bool
+) -> None:
+    from aegis_cluster.stream.admin.deploy import recompute_steps
+
+    settings = replace(processor.settings, on_edit="rebuild" if force else None)
+    try:
+        await recompute_steps(engine, processor.topology, settings, steps)
+    except TopologyChanged as error:
+        if not force:
+            error.add_note("With --force, the results are computed and sent again all the same.")
+        raise
 
 
 _dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what would be done.")

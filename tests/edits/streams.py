@@ -33,6 +33,8 @@ SETTINGS = {
 }
 """These have their defaults, until a refusal advises another value."""
 REFUSALS = TopologyChanged, ProcessingFailed
+ARGUMENT = re.compile(r"\b(\w+)=(\d+|True|'.*?'|\[.*?\]|\{'.*?\})")
+WHOLE = "needs all of these"
 SINK = {
     "TableSink.table": ["results", "renamed"],
     "TableSink.database": ["first.db", "second.db"],
@@ -57,10 +59,15 @@ def remedies(version, old, refusal):
     results."""
     names = [option for option in version if option.endswith(".name")]
     for sentence in re.split(r"(?<=\.) (?=[A-Z])", refusal):
+        if WHOLE in sentence:
+            edit = {f"ProcessorOptions.{k}": literal_eval(v) for k, v in ARGUMENT.findall(sentence)}
+            gives_up = edit.keys() - {"ProcessorOptions.revision", "ProcessorOptions.drop"}
+            yield Version(version | edit), bool(gives_up)
+            continue
         renamed = {}
         if "another name" in sentence and "name=" not in sentence:
             renamed = {it: f"{version[it]}-2" for it in names if repr(version[it]) in sentence}
-        for name, text in re.findall(r"\b(\w+)=(\d+|True|'.*?'|\[.*?\]|\{'.*?\})", sentence):
+        for name, text in ARGUMENT.findall(sentence):
             value = literal_eval(text)
             if name == "name":
                 edit = {option: old[option] for option in names}
@@ -254,15 +261,21 @@ class Trial:
 
     def ways_to_start(self, old, version, depth=0):
         """Apply each remedy of the first refusal, and then those of the refusals that are left.
-        Each has to remove its refusal, and to lead to a start."""
+        Each has to remove its refusal, and to lead to a start; a whole one at once."""
         refusals = self.plan(version).refusals
         if not refusals:
             return [(version, False)]
-        assert depth < 16, refusals
-        found = [*remedies(version, old, refusals[0])]
-        ways = []
+        assert depth < 4, refusals
+        sentences = re.findall(rf"A start that [\w ]+ {WHOLE}: .*?[\]}}]\.", " ".join(refusals))
+        ways = [way for sentence in sentences for way in remedies(version, old, sentence)]
+        for mended, _ in ways:
+            assert not self.plan(mended).refusals, mended
+        if depth and ways:
+            return ways
+        first = refusals[0].partition(" A start that ")[0]
+        found = [*remedies(version, old, first)]
         for mended, gives_up in self.chance.sample(found, 1) if depth and found else found:
-            assert refusals[0] not in self.plan(mended).refusals, mended
+            assert not any(it.startswith(first) for it in self.plan(mended).refusals), mended
             further = self.ways_to_start(old, mended, depth + 1)
             ways += [(way, gives_up or later) for way, later in further]
         return ways
@@ -333,6 +346,8 @@ class Trial:
         """With expired input, a row may only go or shrink as it does in a fresh run."""
         fresh = self.fresh(version)
         for key, row in before.items():
-            if "n" in row and "n" in fresh.get(key, ()):
-                assert key in rows
+            if key not in fresh:
+                continue
+            assert key in rows
+            if "n" in row and "n" in fresh[key]:  # an edit may have removed that field
                 assert rows[key]["n"] >= min(row["n"], fresh[key]["n"])

@@ -641,6 +641,19 @@ def test_one_result_for_keyless_records_is_not_split_silently(place: Place, tmp_
     place.run_with_engine(work)
 
 
+def test_state_without_a_key_stops_a_growth(place: Place, tmp_path: Path) -> None:
+    async def work(engine: StreamingEngine) -> None:
+        shop = await Shop(engine, tmp_path).create(1)
+        await engine.publish("grown", Message(None, {"n": 1}))
+        await finish([await shop.app(total, "grown").start()])
+        await engine.alter_topic("grown", partitions=2)
+        failure_id = await failure_of(shop.app(total, "grown"), "all further records have keys")
+        await skip_failure(engine, "grown-app", failure_id)
+        await finish([await shop.app(total, "grown").start()])
+
+    place.run_with_engine(work)
+
+
 def test_a_record_that_misses_the_state_of_its_key_fails(place: Place, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
         shop = await Shop(engine, tmp_path).create(1)

@@ -122,3 +122,39 @@ def test_a_replay_excuses_no_edit_of_a_step_without_dead_letters(shop, replay):
     shop.process(version(dict, "total"))
     with pytest.raises(TopologyChanged, match="computed by other code"):
         replay(version(lambda order: order | {"total": 100}, as_number))
+
+
+@both_layouts
+def test_a_correction_needs_no_exemption_once_and_only_if_a_letter_passes(shop, rekeyed):
+    shop.process(totals(shop, rekeyed=rekeyed))
+    shop.refusal(totals(shop, lambda order: order["total"] + 100, rekeyed=rekeyed), "keep=")
+    shop.order(10)
+    shop.process(totals(shop, as_number, rekeyed=rekeyed))
+    assert shop.payloads("out") == [1, 11]
+    shop.refusal(totals(shop, lambda order: 100 * as_number(order), rekeyed=rekeyed), "keep=")
+
+
+def windows(shop, grace, sink, *, rekeyed):
+    orders = shop.app().source("times")
+    orders = orders.key_by("customer") if rekeyed else orders
+    return orders.window("10s", grace=grace).aggregate(Sum("total"), name="sum").sink(sink)
+
+
+@both_layouts
+def test_late_records_are_replayed_with_a_longer_grace(shop, replay, rekeyed):
+    shop.have_topic("times")
+    for total, second in ((1, 1), (2, 15), (4, 2), (8, 100)):
+        order, time = {"customer": "ann", "total": total}, from_ms(1_000 * second)
+        shop.run(shop.engine.publish("times", order, key="ann", timestamp=time))
+    shop.process(windows(shop, 0, "out", rekeyed=rekeyed))
+    longer = windows(shop, "30s", "out", rekeyed=rekeyed)
+    assert replay(longer)["replayed_late"] == 0
+    with pytest.raises(TopologyChanged, match="would get its results twice"):
+        replay(longer, "--late")
+    assert shop.payloads("out") == [1, 2]
+    for count in (1, 0):
+        done = replay(longer, "--late", "--force")
+        assert (done["replayed_late"], done["late"]) == (count, 0)
+        assert shop.payloads("out") == [1, 2, 5, 2]
+    shop.process(longer)
+    assert shop.payloads("out") == [1, 2, 5, 2]

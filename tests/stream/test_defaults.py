@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from collections import Counter, OrderedDict, defaultdict
 from contextlib import closing
@@ -284,3 +285,50 @@ def test_a_reset_does_not_empty_a_joined_table_whose_rows_have_expired(shop):
     with pytest.raises(Misuse, match="rows of customers"):
         shop.run(reset_application(shop.engine, "app"))
     assert shop.run(reset_application(shop.engine, "app", replace_rows=True)).losses
+
+
+@on_node
+@pytest.mark.parametrize("keeps_running", [False, True])
+def test_records_wait_for_a_table_that_was_empty_at_the_first_start(shop, keeps_running):
+    def app():
+        processor = shop.app()
+        customers = processor.table("customers")
+        return processor.source("orders").join(customers, lambda n, name: [n, name]).sink("out")
+
+    running = shop.start(app())
+    shop.publish("orders", 1, "ann")
+    shop.publish("orders", 2, "bob")
+    shop.sleep(60)
+    if not keeps_running:
+        assert not shop.run(running.finish()).unmatched
+    shop.publish("customers", "Ann", "ann")
+    if not keeps_running:
+        running = shop.start(app())
+    shop.until("the other order is given up", lambda: running.totals.unmatched == 1)
+    shop.publish("orders", 3, "bob")
+    shop.sleep(1)
+    shop.publish("customers", "Bob", "bob")
+    assert shop.run(running.finish()).unmatched == 2
+    assert shop.payloads("out") == [[1, "Ann"]]
+
+
+@on_node
+def test_a_refusal_names_all_exemptions_at_once(shop):
+    def app(factor, steps, **settings):
+        orders = shop.app(**settings).source("orders").map(lambda order: factor * order["total"])
+        for name in steps:
+            orders.aggregate(Sum(), name=name).sink(TableSink(shop.directory / "report.db", name))
+        return orders.processor
+
+    shop.order(1)
+    shop.run(shop.start(app(1, "abc")).finish())
+    shop.expire("orders")
+    wholes = re.findall(
+        r"needs all of these: (.*?[]}])\.", shop.refusal(app(2, "ab"), "all of these")
+    )
+    ways = [eval(f"dict({arguments})") for arguments in wholes]
+    assert [sorted(way) for way in ways] == [
+        ["drop", "keep"],
+        ["drop", "partial", "replace_rows", "revision"],
+    ]
+    assert not any(shop.plan(app(2, "ab", **way)).refusals for way in ways)

@@ -31,9 +31,11 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.stream.admin.failures import is_at_failure
-from aegis_cluster.stream.admin.outdated_state import with_outdated_state
+from aegis_cluster.stream.admin.letters import corrected_steps
+from aegis_cluster.stream.admin.outdated_state import with_outdated_state, with_outdated_steps
+from aegis_cluster.stream.admin.remedies import whole_remedies
 from aegis_cluster.stream.common.advice import RESET_CAVEAT
-from aegis_cluster.stream.common.reading import last_batches, read_some, stored_offsets
+from aegis_cluster.stream.common.reading import read_some, stored_offsets
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.conversion import unconverted
 from aegis_cluster.stream.deployments.decisions import DeploymentStatus
@@ -67,10 +69,11 @@ from aegis_cluster.stream.deployments.topology_checks import topology_refusals
 from aegis_cluster.stream.deployments.upgrades import adopted
 from aegis_cluster.stream.node_specs import Source, WriteRows, WriteTable
 from aegis_cluster.stream.runtime.catalogs import check_catalogs
+from aegis_cluster.stream.runtime.first_rows import last_stored
 from aegis_cluster.stream.runtime.repartition import WATERMARK_KIND, trace_of
 from aegis_cluster.stream.runtime.state_offsets import losses, read_entries
 from aegis_cluster.stream.runtime.stored_order import JOIN_BUFFER_KEY, holds_records
-from aegis_cluster.stream.tables.planner import table_topics, with_repartitions
+from aegis_cluster.stream.tables.planner import with_repartitions
 from aegis_cluster.stream.tables.specs import TableSpec
 from aegis_cluster.stream.views.workspace import memory_of_each
 from aegis_cluster.wire.values import unpack
@@ -131,13 +134,15 @@ async def _decided(
     coming: Collection[str] = (),
     *,
     is_preview: bool,
+    outdated: Collection[str] = (),
 ) -> _Decisions:
     """Decide on a start, and change nothing.
 
     coming: the topics that the deployment creates first.
+    outdated: steps that count as edited.
     """
     engine = app.engine
-    decisions = _Decisions(_Inspection(app, topology, settings, stored, coming))
+    decisions = _Decisions(_Inspection(app, topology, settings, stored, coming, outdated))
     await engine.list_topics()
     with decisions.check():
         await _prepare_event_sources(engine, topology)
@@ -145,7 +150,7 @@ async def _decided(
         decisions.warnings += catalogs.warnings
         decisions.ways = await catalogs.ways()
     with decisions.check():
-        decisions.comparison = await decisions.inspection.compare(is_preview=is_preview)
+        decisions.comparison = await decisions.inspection.compare()
     comparison = decisions.comparison
     deployed = topology if comparison is None else comparison.topology
     with decisions.check():
@@ -156,7 +161,14 @@ async def _decided(
     if comparison is not None:
         is_first = comparison.has_unusable_sink and not stored.number
         kind = ProcessingFailed if is_first else TopologyChanged
-        decisions.errors += map(kind, comparison.plan.refusals)
+        if refusals := [*comparison.plan.refusals]:
+
+            async def compare(other: ProcessorSettings) -> DeploymentComparison:
+                return await _Inspection(app, topology, other, stored, coming, outdated).compare()
+
+            whole = await whole_remedies(comparison, settings, stored.revision, compare)
+            refusals[-1] = " ".join([refusals[-1], *whole])
+        decisions.errors += map(kind, refusals)
         decisions.warnings += comparison.plan.warnings
         decisions.errors += await losses(app, deployed, comparison.deployment)
     return decisions
@@ -265,16 +277,26 @@ async def redeployed(
     return layout
 
 
+async def recompute_steps(
+    engine: StreamingEngine, topology: Topology, settings: ProcessorSettings, steps: Collection[str]
+) -> None:
+    """Deploy a topology as if some steps were edited. Raises as `deployed` does."""
+    app = Application(engine, topology.application_id)
+    while await _deploy(app, topology, settings, outdated=steps) is None:
+        LOG.debug("Another process has deployed %s meanwhile.", app.id)
+
+
 async def _deploy(
     app: Application,
     topology: Topology,
     settings: ProcessorSettings,
     running: Deployment | None = None,
+    outdated: Collection[str] = (),
 ) -> TopicLayout | None:
     """Plan and store a deployment. Return None if another process has stored a deployment
     meanwhile."""
     stored = await app.deployment()
-    decisions = await _decided(app, topology, settings, stored, is_preview=False)
+    decisions = await _decided(app, topology, settings, stored, is_preview=False, outdated=outdated)
     comparison = decisions.comparison
     planned_generation = comparison and comparison.deployment.generation
     if running and stored.generation not in (running.generation, planned_generation):
@@ -315,6 +337,7 @@ class _Inspection:
         settings: ProcessorSettings,
         stored: Deployment,
         coming: Collection[str],
+        outdated: Collection[str],
     ) -> None:
         self._app = app
         self._engine = app.engine
@@ -323,26 +346,24 @@ class _Inspection:
         self._stored = stored
         self._given = topology
         self._coming = coming
+        self._outdated = outdated
         self._positions: dict[TopicPartition, GroupPosition] = {}
         self._recreated: set[str] = set()
         self.is_new = not stored.number
         """Whether the application has never run, as far as `compare` has found."""
 
-    async def compare(self, *, is_preview: bool = False) -> DeploymentComparison:
+    async def compare(self) -> DeploymentComparison:
         """Compare the topologies, and check the table sinks. Raises `TopologyChanged` for what no
-        change of the steps would mend.
-
-        A start compares the databases only if it would store a deployment. Otherwise it has
-        nothing to lose, and its workers find the same faults.
-        """
+        change of the steps would mend."""
         stored = self._stored
-        self._stored = await with_outdated_state(self._app, self._topology, stored)
+        self._stored = with_outdated_steps(
+            await with_outdated_state(self._app, self._topology, stored), self._outdated
+        )
         comparison = await self._compare()
-        if is_preview or comparison.deployment != stored:
-            report = await checked_sinks(comparison.topology, stored)
-            if report.missing_rows:
-                comparison = await self._compare(frozenset(report.missing_rows))
-            comparison.judge_sinks(report)
+        report = await checked_sinks(comparison.topology, stored)
+        if report.missing_rows:
+            comparison = await self._compare(frozenset(report.missing_rows))
+        comparison.judge_sinks(report)
         await self._end_conversions(comparison)
         for name, topics in comparison.incomplete_sinks.items():
             (node,) = (node for node in comparison.topology.nodes if node.name == name)
@@ -411,12 +432,12 @@ class _Inspection:
                 self._topology,
                 self._settings,
                 stored,
-                DeploymentStatus(missing_rows=blank),
+                DeploymentStatus(now_ms=now_ms(), missing_rows=blank),
             )
             await self._require_topics(comparison)
             new = comparison.deployment
             is_same = (new.steps, new.generation) == (stored.steps, stored.generation)
-            if is_same and not comparison.has_edits:
+            if is_same and not (comparison.has_edits or stored.empty_tables):
                 return comparison
         self._positions = await self._app.positions()
         has_workers = bool(await self._app.workers())
@@ -479,10 +500,16 @@ class _Inspection:
             frozenset(filter(self._app.is_compacted, sources)),
             await self._traced(busy & stored.record_versions.keys()),
             compacted_sinks(self._engine, self._topology),
-            await self._last_stored(),
+            await last_stored(self._app, self._topology),
             is_at_failure(stored, self._positions),
         )
-        return DeploymentComparison(self._topology, self._settings, stored, status)
+        comparison = DeploymentComparison(self._topology, self._settings, stored, status)
+        if comparison.plan.refusals and comparison.has_edits and not self._outdated:
+            letters = self._settings.dead_letter_topic(self._app.id)
+            if corrected := await corrected_steps(self._app, self._topology, stored, letters):
+                status = status._replace(corrected=corrected)
+                return DeploymentComparison(self._topology, self._settings, stored, status)
+        return comparison
 
     def _require_deployable(self) -> None:
         stored = self._stored
@@ -550,14 +577,6 @@ class _Inspection:
             for partition, at in self._positions.items()
             if partition in offsets and at.offset > offsets[partition].start
         )
-
-    async def _last_stored(self) -> dict[str, int]:
-        topics = {t for node in self._topology.nodes for t in table_topics(self._topology, node)}
-        times: dict[str, int] = {}
-        for partition in self._app.logs(sorted(topics)):
-            for batch in await last_batches(self._engine, partition):
-                times[partition.topic] = max(times.get(partition.topic, 0), batch.appended_ms or 0)
-        return times
 
     def _unread(self, stored: Deployment) -> frozenset[str]:
         read = {p.topic for p, at in self._positions.items() if at.offset and not at.is_reset}

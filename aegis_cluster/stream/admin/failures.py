@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.stream.common.reading import read_some, stored_offsets
+from aegis_cluster.stream.admin.letters import letters_in
 from aegis_cluster.stream.deployments.application import Application
 from aegis_cluster.stream.deployments.deployment import (
     Deployment,
@@ -20,7 +20,6 @@ from aegis_cluster.stream.deployments.deployment import (
 )
 from aegis_cluster.stream.deployments.exemptions import Exemptions
 from aegis_cluster.stream.deployments.functions import StreamFingerprints
-from aegis_cluster.stream.record import decoded_headers
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -73,13 +72,7 @@ async def keeping_corrected(
     edited."""
     app = Application(engine, topology.application_id)
     stored = await app.deployment()
-    failed = set()
-    for partition in app.logs([settings.dead_letter_topic(app.id)]):
-        left = await stored_offsets(engine, partition, settled=True)
-        while left:
-            batches, left = await read_some(engine, partition, left)
-            headers = (decoded_headers(each) for batch in batches for each in batch.headers)
-            failed |= {str(each["step"]) for each in headers if each and "step" in each}
+    failed = {letter.step async for letter in letters_in(app, settings.dead_letter_topic(app.id))}
     is_corrected = StreamFingerprints(topology).has_all_but(stored.alone, failed)
     if not (failed and is_corrected and settings.revision == stored.revision):
         return settings

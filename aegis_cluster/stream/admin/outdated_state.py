@@ -6,7 +6,7 @@ were read as text. Such state counts as edited, so it is computed again or the s
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -55,11 +55,19 @@ async def with_outdated_state(
         for topic in () if source.model or source.reader else source.topics:
             fields = await _typed_fields(app, topic)
             outdated.update(step.name for step in steps if _reads(step, topic, fields))
-    outdated |= {later for step in steps if step.name in outdated for later in step.behind}
+    return with_outdated_steps(stored, outdated)
+
+
+def with_outdated_steps(stored: Deployment, names: Collection[str]) -> Deployment:
+    """Let some steps of streams count as edited, and those after them."""
+    outdated = {
+        *names,
+        *(later for step in stored.steps if step.name in names for later in step.behind),
+    }
     return structs.replace(
         stored,
         steps=tuple(
-            structs.replace(step, functions=step.functions | {"input": "release 0.7"})
+            structs.replace(step, functions=step.functions | {"input": "outdated"})
             if step.name in outdated and step.functions
             else step
             for step in stored.steps

@@ -74,6 +74,8 @@ class DeploymentStatus(NamedTuple):
     """When the last record was stored in each source that feeds the table of a join."""
     is_at_failure: bool = False
     """Whether the application has made no progress since its stored failure."""
+    corrected: frozenset[str] = frozenset()
+    """The steps that have sent a message to the dead letters, which passes now."""
 
 
 class StepDecision(NamedTuple):

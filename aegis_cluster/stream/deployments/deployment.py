@@ -164,8 +164,11 @@ class Deployment(Struct, frozen=True):
     exemptions: `keep=` and its like, as the last version has given them; None up to release 0.7.
     replaced: the versions of this revision that edits have replaced; see `version_of`.
     alone: by step, the fingerprint of its own functions, without the steps before it.
+    edited_ms: when one of these last changed.
     table_ends: for each join with a table, the time after the last row that was stored at its first
         start. Earlier records wait for their rows until then.
+    table_deadlines: for each inner join whose table was empty then, the time until which records
+        wait for its first rows. Once these are stored, the join is in `table_ends` too.
     """
 
     number: int
@@ -203,7 +206,14 @@ class Deployment(Struct, frozen=True):
     replaced: tuple[str, ...] = ()
     failure: Failure | None = None
     alone: dict[str, str] = field(default_factory=dict)
+    edited_ms: int = 0
     table_ends: dict[str, int] = field(default_factory=dict)
+    table_deadlines: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def empty_tables(self) -> set[str]:
+        """The joins whose tables may have no row yet."""
+        return self.table_deadlines.keys() - self.table_ends.keys()
 
     def next_generation(self, now_ms: int) -> int:
         """A generation follows the clock, so that none repeats if stored deployments are lost."""

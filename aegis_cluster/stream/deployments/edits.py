@@ -154,11 +154,11 @@ def _replaces_all_results(diff: Diff, sink: Node) -> bool:
 
 
 def is_correction(diff: Diff, status: DeploymentStatus) -> bool:
-    """Whether the application has stopped at a failure, and no other step has been edited since."""
-    failure = diff.stored.failure
-    if failure is None or not status.is_at_failure:
-        return False
-    return diff.fingerprints.has_all_but(diff.stored.alone, [failure.step])
+    """Whether steps have failed, and no other step has been edited since."""
+    failed = {*status.corrected}
+    if diff.stored.failure is not None and status.is_at_failure:
+        failed.add(diff.stored.failure.step)
+    return bool(failed) and diff.fingerprints.has_all_but(diff.stored.alone, failed)
 
 
 def _also_fed(diff: Diff, status: DeploymentStatus, step: Node) -> list[Node]:

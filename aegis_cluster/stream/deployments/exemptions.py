@@ -29,6 +29,8 @@ class Exemptions:
         self.given: dict[str, dict[str, str]] = {
             kind: names for kind in KINDS if (names := getattr(settings, kind))
         }
+        self.offered: dict[Kind, set[str]] = {}
+        """The steps for which `remedy` was asked."""
         self._earlier = stored.exemptions or {}
         self._are_earlier_known = stored.exemptions is not None or not stored.is_deployed
         self._edit = _code(stored.steps), _code(steps), stored.revision
@@ -42,6 +44,8 @@ class Exemptions:
 
     def remedy(self, kind: Kind, *names: str) -> str:
         """Return the argument with which an exemption holds for these steps too."""
+        if names:
+            self.offered.setdefault(kind, set()).update(names)
         wanted = sorted({*names, *self.names(kind)})
         if kind != "keep" and all(self._is_unused(kind, name) for name in wanted):
             return f"{kind}={wanted}"

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 from msgspec import structs
 
@@ -35,15 +35,20 @@ from aegis_cluster.stream.deployments.deployment import (
 from aegis_cluster.stream.deployments.diff import Diff, diff
 from aegis_cluster.stream.deployments.stored_names import with_stored_names
 from aegis_cluster.stream.deployments.upgrades import with_present_fingerprints
+from aegis_cluster.stream.stores.state import NEVER
 from aegis_cluster.stream.tables.logged import view_before
 from aegis_cluster.stream.tables.planner import table_topics
 from aegis_cluster.stream.tables.specs import is_live
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.deployments.deployment import Deployment, Failure, StoredStep
+    from aegis_cluster.stream.deployments.exemptions import Exemptions
     from aegis_cluster.stream.deployments.sink_checks import SinkReport
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.topology import Topology
+
+FIRST_ROWS_MS: Final = 86_400_000
+"""How long the records of a new inner join wait for its table, while that is empty."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +156,10 @@ class DeploymentComparison:
         return bool(
             self._diff.edited or self._diff.edited_streams or self._diff.edited_repartitions
         )
+
+    @property
+    def exemptions(self) -> Exemptions:
+        return self._diff.exemptions
 
     def warn(self, warning: str) -> None:
         self.plan = replace(self.plan, warnings=(*self.plan.warnings, warning))
@@ -326,6 +335,8 @@ def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deploym
         for name, versions in stored.conversions.items()
         if name in diff.kept
     }
+    alone = diff.fingerprints.of_steps()
+    table_ends, table_deadlines = _table_times(diff, status)
     deployment = structs.replace(
         stored,
         revision=diff.settings.revision,
@@ -347,8 +358,10 @@ def _deployment(diff: Diff, status: DeploymentStatus, fill: Backfill) -> Deploym
         exemptions=diff.exemptions.given,
         replaced=_replaced(diff),
         failure=_failure(diff),
-        alone=diff.fingerprints.of_steps(),
-        table_ends=_table_ends(diff, status),
+        alone=alone,
+        edited_ms=stored.edited_ms if alone == stored.alone else status.now_ms,
+        table_ends=table_ends,
+        table_deadlines=table_deadlines,
     )
     is_changed = diff.is_rebuilt or diff.recomputed or diff.converted
     if deployment.places == stored.places and not is_changed:
@@ -397,14 +410,22 @@ def _failure(diff: Diff) -> Failure | None:
     return structs.replace(failure, before=before) if diff.is_correction else None
 
 
-def _table_ends(diff: Diff, status: DeploymentStatus) -> dict[str, int]:
-    """A join keeps its time as long as its state, so that a backfill gives the same results."""
-    ends = {name: end for name, end in diff.stored.table_ends.items() if name in diff.kept}
+def _table_times(diff: Diff, status: DeploymentStatus) -> tuple[dict[str, int], dict[str, int]]:
+    """Return `table_ends` and `table_deadlines`. A join keeps them as long as its state, so that a
+    backfill gives the same results."""
+    ends, deadlines = (
+        {name: time for name, time in times.items() if name in diff.kept}
+        for times in (diff.stored.table_ends, diff.stored.table_deadlines)
+    )
     for name, node in diff.nodes.items():
-        topics = table_topics(diff.topology, node) & status.last_stored.keys()
-        if topics and name not in diff.kept:
-            ends[name] = 1 + max(status.last_stored[topic] for topic in topics)
-    return ends
+        topics = table_topics(diff.topology, node)
+        if not topics or name in ends or (name in diff.kept and name not in deadlines):
+            continue
+        if times := [status.last_stored[topic] for topic in topics & status.last_stored.keys()]:
+            ends[name] = min(1 + max(times), deadlines.get(name, NEVER))
+        elif node.spec.how == "inner" and node.spec.wait_ms is None:
+            deadlines.setdefault(name, status.now_ms + FIRST_ROWS_MS)
+    return ends, deadlines
 
 
 def _resent(diff: Diff, status: DeploymentStatus) -> list[str]:

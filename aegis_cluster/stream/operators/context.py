@@ -173,6 +173,7 @@ class Context:
     own_marks: dict[int, int] = field(default_factory=dict)
     """Otherwise, the own marks of the current records by their origins; see `own_marks`."""
     table_ends: Mapping[str, int] = field(default_factory=dict)
+    table_deadlines: Mapping[str, int] = field(default_factory=dict)
     """As in `Deployment`."""
     workspace: Workspace | None = None
     placement: Placement = field(default_factory=Placement)

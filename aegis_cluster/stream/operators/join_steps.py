@@ -326,8 +326,19 @@ class TableLookupStep(_PairingStep):
         self._table = StateCache(context.state, node.number, b"t", has_rows=True)
         self.caches = [self._table]
         self.waiting = WaitingLookups(context.state, node.number, self._name_of)
-        self._table_end = context.table_ends.get(node.name, 0)
+        self._deadline = context.table_deadlines.get(node.name, 0)
+
+    @property
+    def _table_end(self) -> int:
         """Records that were stored before this wait for their rows until then."""
+        return self.context.table_ends.get(self.node.name, self._deadline)
+
+    @property
+    def first_due(self) -> int:
+        """The stamp at which a record gives up waiting. For those that came while the table was
+        empty, that is the end of its first rows."""
+        due = self.waiting.first_due
+        return self._table_end if due == self._deadline else due
 
     def _name_of(self, key: Any) -> bytes:
         return key_bytes(as_message_key(key) if self._has_text_keys else key)
@@ -346,10 +357,12 @@ class TableLookupStep(_PairingStep):
         await super().finish(self._mark)
 
     async def pause(self) -> None:
-        await self._time_out(self._table_end)
+        await self._time_out(self.context.table_ends.get(self.node.name, 0))
         await super().finish(self._mark)
 
     async def _time_out(self, stamp: int) -> None:
+        if self._deadline and stamp >= self._table_end:
+            stamp = max(stamp, self._deadline)
         for record in self.waiting.take_until(stamp):
             if self.node.spec.how == "left":
                 await self._join_waiting(record, None)

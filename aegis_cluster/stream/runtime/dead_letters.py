@@ -6,11 +6,14 @@ dead letter has the key, time and headers of the source's message.
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.client.message import Message
+from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.common.failure_ids import record_id
 from aegis_cluster.stream.deployments.deployment import sink_name
@@ -31,6 +34,7 @@ SOURCE: Final = "source"
 REACHED: Final = "reached"
 APPLICATION: Final = "application"
 """The headers that only some dead letters have."""
+_PLACE: Final = re.compile(r"(.+)/([0-9]{1,9})@([0-9]{1,18})")
 
 
 class Provenance(NamedTuple):
@@ -113,6 +117,13 @@ def replay_headers(topology: Topology, step: str, topic: str, place: str) -> dic
         APPLICATION: topology.application_id if is_shared else "",
     }
     return {name: text for name, text in headers.items() if text}
+
+
+def message_of(headers: Mapping[str, Any]) -> tuple[TopicPartition, int] | None:
+    """Return the partition and the offset of a letter's message, if it has one."""
+    read_at = f"{headers.get('topic')}/{headers.get('partition')}@{headers.get('offset')}"
+    place = _PLACE.fullmatch(str(headers.get(SOURCE) or read_at))
+    return (TopicPartition(place[1], int(place[2])), int(place[3])) if place else None
 
 
 def also_reached(topology: Topology, step: str) -> list[str]:

@@ -97,7 +97,7 @@ class WorkerWarnings:
         if self._late:
             LOG.warning(
                 "%s has sent records that came too late to the topic %s: %s. To count them, give"
-                " window() or join() a longer grace=, and compute the results again.",
+                " window() or join() a longer grace=, and run `aegis stream replay --late`.",
                 self._application,
                 own_topic(self._application, ".late"),
                 _listed(self._late),

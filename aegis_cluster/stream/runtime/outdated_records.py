@@ -97,7 +97,7 @@ class OutdatedRecords:
         for source, log in self._app.logs(self._layout.topology.source_topics).items():
             if places := wanted.get(log):
                 steps = _EarlierSteps(self._engine, self._context, source, self._node)
-                async for message in _messages(self._engine, source, places):
+                async for message in messages_at(self._engine, source, places):
                     (offset,) = message.offsets
                     output = await steps.process(message)
                     self._note_failures(output, places[offset])
@@ -195,7 +195,7 @@ class _EarlierSteps:
         return output
 
 
-async def _messages(
+async def messages_at(
     engine: StreamingEngine, source: TopicPartition, offsets: Collection[int]
 ) -> AsyncIterator[Records]:
     """Yield those of these messages that the partition has, each as a batch."""

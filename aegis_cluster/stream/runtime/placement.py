@@ -51,7 +51,7 @@ def check_keys(context: Context, counts: Collection[int]) -> KeyStatus:
         elif min(counts) == 1:
             what = f"{step} has one state for all records without a key, which now go to any"
             what += " partition"
-            choice = "To go on with a result for each partition"
+            choice = "If all further records have keys, leave that state as it is"
             _stop(context, step, what, choice, result_id("no keys", topic))
     return KeyStatus(has_keys, keeps_keys=False)
 

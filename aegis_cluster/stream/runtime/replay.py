@@ -6,7 +6,6 @@ are done are committed with the results, so each is replayed once.
 
 from __future__ import annotations
 
-import re
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from functools import partial
@@ -20,7 +19,7 @@ from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.common.reading import last_values, read_some, stored_offsets
 from aegis_cluster.stream.deployments.layout import compacted, create_internal
 from aegis_cluster.stream.record import decoded_headers
-from aegis_cluster.stream.runtime.dead_letters import APPLICATION, REACHED, SOURCE, also_reached
+from aegis_cluster.stream.runtime.dead_letters import APPLICATION, REACHED, also_reached, message_of
 from aegis_cluster.stream.runtime.fill import BackfillTask, decodable
 from aegis_cluster.stream.runtime.placement import placed_keys_id
 from aegis_cluster.stream.topology import own_topic
@@ -34,7 +33,6 @@ if TYPE_CHECKING:
 
     Exclusively = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]
 
-_PLACE: Final = re.compile(r"(.+)/([0-9]{1,9})@([0-9]{1,18})")
 _LETTERS_PER_COMMIT: Final = 500
 
 NOT_A_RECORD: Final = "they are of windows, timers, rows or captured changes, not of messages"
@@ -116,14 +114,12 @@ class Replayer:
                 headers = defaultdict(str, decoded_headers(stored) or {})
                 if not is_own and headers[APPLICATION] != app:
                     continue
-                read_at = f"{headers['topic']!s}/{headers['partition']!s}@{headers['offset']!s}"
-                place = _PLACE.fullmatch(str(headers[SOURCE] or read_at))
-                if not place or not self._has_messages(place[1]):
+                place = message_of(headers)
+                if not place or not self._has_messages(place[0].topic):
                     self._left[NOT_A_RECORD] += 1
                     continue
-                obstacle = self._obstacle(place[1], headers, batch.appended_ms or 0)
-                source = TopicPartition(place[1], int(place[2]))
-                letter = _Letter(offset, source, int(place[3]), time_ms, obstacle)
+                obstacle = self._obstacle(place[0].topic, headers, batch.appended_ms or 0)
+                letter = _Letter(offset, *place, time_ms, obstacle)
                 letters[self._task_of(letter, key)].append(letter)
         return letters
 

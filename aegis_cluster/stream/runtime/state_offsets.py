@@ -281,7 +281,7 @@ class OwnOffsets:
         if continuity is Continuity.CONTINUES and not is_skipped:
             return False
         if task.position:
-            LOG.warning(
+            LOG.info(
                 "%s has missed changes in %s from offset %d on, so it reads its tables again. Its"
                 " sinks keep their results until then.",
                 *(self._app.id, partition, task.position),

@@ -149,6 +149,7 @@ class Task:
         self.context = Context(topology, self.source, state, self.time, on_error)
         self.context.is_serial = is_serial
         self.context.table_ends = deployment.table_ends if deployment else {}
+        self.context.table_deadlines = deployment.table_deadlines if deployment else {}
         self.context.skips = deployment.skips if deployment else ()
         self.context.placement = Placement(*unpack(state.get(self.placement_key) or pack([])))
         self.rebuild = self.context.rebuild
@@ -416,7 +417,7 @@ class Task:
 
     def wanted_at(self, now_ms: int) -> int:
         """Return `wanted`, or a later stamp at which records give up waiting for their rows."""
-        overdue = (step.waiting for step in self._lookups if step.waiting.first_due <= now_ms)
+        overdue = (step.waiting for step in self._lookups if step.first_due <= now_ms)
         return max([self.wanted, *(min(now_ms, waiting.last_due) for waiting in overdue)])
 
     def reach(self, stamp: int) -> None:
@@ -433,7 +434,7 @@ class Task:
             self.reach(stamp)
             await self._process_repartitioned(offsets, values)
         self.reach(self.join_buffer.stamp)
-        if any(step.waiting.first_due <= self.context.stamp for step in self._lookups):
+        if any(step.first_due <= self.context.stamp for step in self._lookups):
             await self._finish()
 
     # ---- results and state

@@ -45,6 +45,7 @@ from aegis_cluster.stream.runtime.drain import drain
 from aegis_cluster.stream.runtime.end_of_input import EndOfInput
 from aegis_cluster.stream.runtime.feed_ends import FeedEnds
 from aegis_cluster.stream.runtime.fill import BackfillTask
+from aegis_cluster.stream.runtime.first_rows import watch_empty_tables
 from aegis_cluster.stream.runtime.handovers import Handovers
 from aegis_cluster.stream.runtime.key_moves import KeyMoves
 from aegis_cluster.stream.runtime.membership import Membership
@@ -445,6 +446,8 @@ class StreamWorker(BackgroundActivity):
             # says that this worker is to be replaced.
             app = Application(self._tasks.engine, self._tasks.application_id)
             yield app.watch(self._tasks.layout.deployment)
+        if self._tasks.layout.deployment.empty_tables:
+            yield watch_empty_tables(self._tasks)
         if replicas := self._tasks.settings.standby_replicas:
             yield self._tasks.files.keep_standbys(subscriber, replicas)
 

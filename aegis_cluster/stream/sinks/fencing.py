@@ -382,7 +382,7 @@ class FencedWriter:
         self._sinks.has_lost = True
         if (batches := self._sinks.recent.covering((self._token, name), lost)) is None:
             raise self._lost(sink, lost)
-        LOG.warning(
+        LOG.info(
             "The database of %s has lost %d rows; they are written again.", self._task, len(lost)
         )
         for span, (rows, known) in batches:

@@ -221,7 +221,7 @@ class _TableWrite:
         recent = self._writer.recent
         if not step.is_rejected and (pages := recent.covering(_writer_of(step), lost)):
             self.lost_pages[step] = pages
-            LOG.warning("Table %s has lost commits, which are written again.", step.sink.table)
+            LOG.info("Table %s has lost commits, which are written again.", step.sink.table)
 
     def _first_page(self, step: WriteTableStep) -> int:
         """Return the number of the first page that can be written."""
