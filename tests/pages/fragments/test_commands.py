@@ -183,7 +183,7 @@ def test_projections(engine):
 def test_views_of_sqlite(engine):
     databases.run("sqlite:shop.db", *ORDERS)
     Path("views.sql").write_text(REVENUE)
-    with started(fragment("reference/views", "run views.sql --dialect source --source")) as command:
+    with started(fragment("reference/views", "run views.sql --source")) as command:
         command.until_it_says("is running")
         sync.MaterializedView(engine, "revenue").wait(timeout=WAIT_MAX_S)
         assert "equal" in aegis(fragment("reference/views", "view verify"))

@@ -8,6 +8,7 @@ import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from decimal import Decimal
 from functools import partial
 from random import Random
 
@@ -252,15 +253,19 @@ def test_the_command_shows_only_whole_transactions_through_kills(source, kills, 
     words = "view", "run", "views.sql", "--source", source, "--into", into, "--bootstrap=./data"
     seen = set()
 
+    def totals_in(table):
+        """MariaDB's sums are decimals, which SQLite keeps as text."""
+        return [(name, Decimal(total)) for name, total in rows_of(into, table)]
+
     def has_shown(count):
-        if rows := rows_of(into, "by_branch"):
+        if rows := totals_in("by_branch"):
             assert sum(total for _, total in rows) == 2000
             seen.add(repr(rows))
         assert rows or not seen
         return len(seen) >= count
 
     def shown():
-        return rows_of(into, "by_branch"), rows_of(into, "richest")
+        return totals_in("by_branch"), totals_in("richest")
 
     def wanted():
         totals = sorted(ask(source, BY_BRANCH))

@@ -135,27 +135,12 @@ def test_a_setting_that_changes_the_meaning_is_refused():
 
 
 @needs_postgres()
-def test_without_the_dialect_each_construct_that_differs_is_named(new_database, tmp_path):
-    run(
-        source := new_database("postgres"),
-        "CREATE TYPE level AS ENUM ('low', 'high')",
-        "CREATE TABLE t (id int PRIMARY KEY, n numeric(9, 6), s text, p level, z timestamptz)",
-    )
-    warned = {
-        "SELECT id / 10 AS x FROM t": r"/ \(",
-        "SELECT sum(n::numeric) AS x, sum(id)::float AS y FROM t": "(?=.*three pl).*seven dig",
-        "SELECT avg(n) AS Mean FROM t": r"avg\(\).*the name Mean",
-        "SELECT DISTINCT ON (s) s, id FROM t ORDER BY s, n DESC": "DESC",
-        "SELECT format('%s', id) AS x FROM t WHERE s LIKE 'a\\_'": r"(?=.*format\(\)).*LIKE",
-        "SELECT max(p) AS x, count(DISTINCT z::date) AS y FROM t": "the enum p.*the time zone of z",
-        "SELECT p, z, id + 1 AS x FROM t WHERE s = 'a'": None,
-    }
-    queries = (f"CREATE MATERIALIZED VIEW v{at} AS {query};" for at, query in enumerate(warned))
-    file = written(tmp_path, "".join(queries))
-    warnings = planned(file, "--source", source)[1]["warnings"]
-    for warning, pattern in zip(warnings, filter(None, warned.values()), strict=True):
-        assert re.search(pattern, warning)
-    assert planned(file, "--source", source, "--dialect", "duckdb")[1]["warnings"] == []
+def test_without_a_dialect_a_plan_asks_the_source(new_database, tmp_path):
+    run(source := new_database("postgres"), "CREATE TABLE t (id int PRIMARY KEY)")
+    file = written(tmp_path, "CREATE MATERIALIZED VIEW v AS SELECT to_hex(id) AS x FROM t")
+    plans = [planned(file, "--source", source, *more)[1] for more in ([], ["--dialect", "duckdb"])]
+    assert ["by PostgreSQL" in plan["views"][0]["way"] for plan in plans] == [True, False]
+    assert not any(plan["warnings"] for plan in plans)
 
 
 def test_another_file_of_the_same_name_replaces_no_views(new_database, tmp_path):

@@ -193,7 +193,7 @@ class MySQLSession(SourceSession):
         words = {word for text in texts for word in re.findall(r"@@(?:\w+\.)?(\w+)", text.lower())}
         settings = (row for row in self._ask("SHOW VARIABLES") if row[0] in _SETTINGS | words)
         columns = (row for row in self._ask(_COLUMN_HASHES) if row[0] in tables)
-        return *texts, frozenset(map(tuple, (*settings, *columns)))
+        return frozenset(map(tuple, (texts, *settings, *columns)))
 
     def _tables_in(self, query: str) -> set[tuple[str, str]]:
         """Return the database and the name of all that a query may read."""
