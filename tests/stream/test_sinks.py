@@ -221,9 +221,14 @@ def test_a_table_follows_deployments_and_its_loss_is_noticed(shop, db, loss):
     shop.order(1)
     table_after(counts)  # until now, its log had all rows
     db(loss)
-    with pytest.raises(ProcessingFailed, match="not where the application has left it") as caught:
+    foretold = shop.plan(counts).refusals
+    with pytest.raises(ProcessingFailed, match=r"not where the app|lacks the rows") as caught:
         table_after(counts)
+    # Only a worker's state shows how far the database should be.
+    assert foretold == (str(caught.value),) * loss.startswith("DROP")
     shop.follow(str(caught.value))
+    if "DELETE FROM" in str(caught.value):
+        db("DELETE FROM t")
     assert table_after(counts) == [("ann", 3)]
 
 

@@ -160,7 +160,8 @@ async def _decided(
     decisions.errors += topology_refusals(topology, compacted_sinks(engine, topology))
     if comparison is not None:
         is_first = comparison.has_unusable_sink and not stored.number
-        kind = ProcessingFailed if is_first else TopologyChanged
+        is_unchanged = comparison.deployment == stored and not comparison.has_edits
+        kind = ProcessingFailed if is_first or is_unchanged else TopologyChanged
         if refusals := [*comparison.plan.refusals]:
 
             async def compare(other: ProcessorSettings) -> DeploymentComparison:

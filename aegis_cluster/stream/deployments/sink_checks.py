@@ -12,11 +12,12 @@ from aegis_cluster.client.message import to_ms
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.stream.aggregates import Together
+from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.database import overwritten_table
 from aegis_cluster.stream.deployments.table_losses import TableContents
 from aegis_cluster.stream.node_specs import WriteTable
 from aegis_cluster.stream.sinks.fencing import has_written
-from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS
+from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS, address_digest
 from aegis_cluster.stream.tables.logged import view_before
 from aegis_cluster.stream.tables.specs import GroupBy, TableOutput
 
@@ -124,6 +125,13 @@ def _check(topology: Topology, node: Node, stored: Deployment, report: SinkRepor
             if is_there := target.key_of(sink.table) is not None:
                 may_have_rows = history is not None or sink.keep_rows
                 if not may_have_rows and target.has_rows(sink.table):
+                    if _has_lost_position(topology, node, stored):
+                        raise SourceError(
+                            f"Table {sink.table} is not where the application has left it: the"
+                            " database has its rows, but not its position. To write all rows"
+                            f" again, run `aegis stream reset {app}`, and then: DELETE FROM"
+                            f" {target.named(sink.table)}. {RESET_CAVEAT}"
+                        )
                     raise table_checks.foreign_rows(target, sink.table, app)
                 if node.spec.with_record:
                     table_checks.require_windows(target, sink.table, app)
@@ -133,6 +141,13 @@ def _check(topology: Topology, node: Node, stored: Deployment, report: SinkRepor
         report.dropped.add(node.name)
     if history != stored.histories.get(node.name, 0) or node.name in report.dropped:
         report.missing_rows[node.name] = why
+
+
+def _has_lost_position(topology: Topology, node: Node, stored: Deployment) -> bool:
+    """Whether the stored version writes to this table too, and cannot simply write it again."""
+    place = node.name, address_digest(node.spec.target)
+    is_known = any((step.name, step.digest) == place for step in stored.steps)
+    return is_known and view_before(topology, node) is None
 
 
 def _check_key(topology: Topology, node: Node, target: SinkTarget) -> None:
