@@ -81,6 +81,8 @@ TRANSACTIONAL_ID_EXPIRY_MS: Final = 7 * 24 * 3_600_000
 transactions."""
 RECOVERY_SKIP: Final = 1_000_000_000
 """The least that a recovery skips where records may be lost: more than a lost replica was ahead."""
+RECOVERY_SKIP_EMPTY: Final = 100 * RECOVERY_SKIP
+"""The same where no replica is left, so that it has to exceed the whole log."""
 RECOVERY_SKIP_MAX: Final = 1 << 40
 """The most offsets that a recovery skips. A position further past the end is nobody's real one."""
 MARKERS_PER_CALL_MAX: Final = 1_000

@@ -36,7 +36,7 @@ from aegis_cluster.ids import (
     is_internal_topic,
     is_leap,
 )
-from aegis_cluster.limits import RECOVERY_SKIP
+from aegis_cluster.limits import RECOVERY_SKIP_EMPTY
 from aegis_cluster.security.acl.table import Acls
 from aegis_cluster.wire.messages.recovery import Choice
 
@@ -126,7 +126,7 @@ def new_start(
             if not left:
                 last = table.recoveries.get(log_id)
                 term = Term((last.term if last else 0) + TERM_LEAP)
-                skip = 0 if is_internal_topic(name) else RECOVERY_SKIP
+                skip = 0 if is_internal_topic(name) else RECOVERY_SKIP_EMPTY
                 first = RecordOffset(skip + (last.next_offset if last else 0))
                 orphans.append(Choice(log_id, me, term, first, may_lose=True))
     apply(Recover((), tuple(moved)))

@@ -27,7 +27,7 @@ from aegis_cluster.ids import (
     is_internal_topic,
     is_leap,
 )
-from aegis_cluster.limits import RECOVERY_SKIP, RECOVERY_SKIP_MAX
+from aegis_cluster.limits import RECOVERY_SKIP, RECOVERY_SKIP_EMPTY, RECOVERY_SKIP_MAX
 from aegis_cluster.raft.quorum import quorum_size
 from aegis_cluster.wire.messages.recovery import Choice, NewStart
 
@@ -269,7 +269,8 @@ def _add(
     reached = max([reached, *(each.end_offset for _, each in held if each.is_incomplete)])
     first = reached if end < reached <= end + RECOVERY_SKIP_MAX else end
     if may_lose and not is_internal_topic(name.topic):
-        first = min(first + max(wishes.skip, RECOVERY_SKIP), end + RECOVERY_SKIP_MAX)
+        least = RECOVERY_SKIP_EMPTY if is_empty else RECOVERY_SKIP
+        first = min(first + max(wishes.skip, least), end + RECOVERY_SKIP_MAX)
     choice = Choice(log_id, member, term, RecordOffset(first), may_lose)
     intact = {holder for holder, replica in held if replica.is_intact and replica.last_index}
     members = partition.replicas if best is None else best.replica.voters

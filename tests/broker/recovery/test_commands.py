@@ -158,7 +158,7 @@ def test_a_partition_without_replicas_begins_again_only_on_request(recover):
         with pytest.raises(CommandFailed, match="--allow-empty"):
             await recover(world)
         await recover(world, "t", empty=True)
-        await engine.publish("t", 3)
+        assert (await engine.publish("t", 3)).offset == 10**11  # no replica shows how far it was
         holders[0].start()
         await asyncio.sleep(3)
         assert await stored(engine) == [3]
