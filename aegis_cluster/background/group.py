@@ -65,6 +65,7 @@ class ServiceGroup:
         if isinstance(given, Setup):  # nobody waits for its error, so it is supervised
             given = given.function
         if isinstance(given, BackgroundPart):
+            given.meet(self._parts.values())
             service = given.as_service()
         else:
             service = Function(given, partial(self._adopt, restarts=restarts))

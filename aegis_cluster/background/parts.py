@@ -92,6 +92,9 @@ def checked_runnables(parts: Iterable[object]) -> list[Runnable]:
             )
     for kind in dict.fromkeys(type(given) for given in listed if isinstance(given, BackgroundPart)):
         kind.check_together([given for given in listed if isinstance(given, kind)])
+    for given in listed:
+        if isinstance(given, BackgroundPart):
+            given.meet(listed)
     return listed
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any, Generic, Unpack
@@ -89,6 +89,12 @@ class Worker(BackgroundPart, Generic[ModelT]):
         """Return the object by which a `Background` runs this worker."""
         name = f"Worker {self.name} of {self.topic}"
         return _WorkerService(name, self._queue, self._prepare, RunConfig(**self._of_run))
+
+    def meet(self, others: Iterable[object]) -> None:
+        """Learn of the parts that run in the same block. It is for this package."""
+        workers = (it for it in others if isinstance(it, Worker) and it.topic == self.topic)
+        beside = self._identity.beside | {it.name for it in workers if it.name != self.name}
+        self._identity = self._identity._replace(beside=beside)
 
     def planners(self) -> list[Planner]:
         """Return the object by which `aegis plan` checks the queue."""

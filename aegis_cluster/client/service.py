@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Self
 
@@ -32,6 +32,9 @@ class BackgroundPart(ABC):
     def planners(self) -> Sequence[Planner]:
         """Return an object for each stored state of this part, by which `aegis plan` checks it."""
         return ()
+
+    def meet(self, others: Iterable[object]) -> None:  # noqa: B027 - most kinds need not know
+        """Learn of the parts that run in the same block. It is for this package."""
 
     @classmethod  # noqa: B027 - most kinds have nothing to check
     def check_together(cls, parts: Sequence[Self]) -> None:

@@ -110,6 +110,19 @@ def test_only_the_user_knows_what_other_values_mean(play, remedy, sent):
     play(test)
 
 
+@pytest.mark.parametrize("names", [("old", "new"), ("new", "old")])
+def test_two_workers_of_one_block_may_share_a_handler(play, names):
+    async def test(engine):
+        handler = Mailer("smtp").send
+        await deploy(engine, "old", handler, 1)
+        async with Background(engine, *(Worker("mails", name, handler) for name in names)):
+            await engine.publish("mails", 2)
+            await asyncio.sleep(5)
+        assert sorted(SENT) == [1, 1, 2, 2]
+
+    play(test)
+
+
 def test_tasks_follow_a_queue_whose_handler_is_renamed_too(play):
     async def test(engine):
         await engine.enqueue("mails", 1)

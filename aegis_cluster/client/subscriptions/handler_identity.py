@@ -30,11 +30,13 @@ class HandlerIdentity(NamedTuple):
     name: a digest of its qualified name.
     values: a digest of the values that it is bound to; "" if there are none.
     objects: what it is bound to, which can be compared only within a process.
+    beside: the queues that its program runs along with its own, which are thus no old names.
     """
 
     name: str = ""
     values: str = ""
     objects: tuple[object, ...] = ()
+    beside: frozenset[str] = frozenset()
 
 
 _DECLARED: Final[dict[tuple[str, str], tuple[object, ...]]] = {}

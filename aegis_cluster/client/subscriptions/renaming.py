@@ -169,13 +169,18 @@ async def _without_tasks(
     if not declared.config.renamed_from and (is_own_start or not declared.handler):
         return Succession()
     topic = declared.topic
-    queues = await queues_of(cluster, topic, deadline)
-    is_new = declared.name not in queues
 
     async def described(name: str) -> SubscriptionState:
         request = DescribeSubscription(topic, name, (), 0, of_group=False, with_finished=True)
         return await SubscriptionCalls(cluster, topic, name).ask(request, deadline)
 
+    with suppress(SubscriptionNotFound, TopicNotFound):
+        if (await described(declared.name)).consumers:  # its first worker has taken over
+            return Succession()
+    queues = await queues_of(cluster, topic, deadline)
+    if declared.functions is None:
+        queues = {name: it for name, it in queues.items() if name not in declared.identity.beside}
+    is_new = declared.name not in queues
     if not is_new:
         names = _other_names(declared.name, queues)
     elif other := _queue_with_same_handler(declared, queues):
