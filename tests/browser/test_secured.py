@@ -238,7 +238,7 @@ def test_a_timeline_has_true_states_and_whole_results(page, engine):
             row(page, "plan").get_by_role("button").click()
             see(page, "the end", "pre")
             assert faults_of(page) == []
-            expect(fall, ("first", "Done"), ("Attempt 1", "Running"))
+            expect(fall, ("first", "Done"), ("second", "Running"))
             trip.cancel()
             expect(trip, ("luggage", "Cancelled"), ("ticket", "Cancelled"))
         finally:
