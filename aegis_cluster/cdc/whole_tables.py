@@ -95,7 +95,8 @@ class WholeTables:
             return [*self._names]
         advice = "Name them instead of a pattern."
         if self._catalogs.hidden:
-            advice = f"It needs the feed's catalog. {how_to_allow('', self._feed, 'read,write')}"
+            grant = how_to_allow(self._engine.cluster.metadata.user, self._feed, "read,write")
+            advice = f"It needs the feed's catalog. {grant}"
         raise SourceError(
             f"The feed {self._feed} no longer has all rows, and this reader cannot tell of which"
             f" tables it needs snapshots. {advice}"

@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from chaos.application.features.capture import TABLES
 from chaos.application.features.processors import Processor, Totals
 
 if TYPE_CHECKING:
@@ -71,13 +70,6 @@ def accept_loss(feature: Feature) -> None:
     feature.accept_loss()
 
 
-def refill_mirror(feature: Feature, command: str) -> None:
-    feature.start_anew()
-    if feature.shop.deleted[feature.source]:
-        for table in TABLES:
-            feature.aegis(f"{command} {table} --feed {feature.source}")
-
-
 def restart(feature: Feature) -> None:
     """Do nothing more than after every advice."""
 
@@ -96,7 +88,7 @@ ADVICE: Final[dict[str, Callable[..., None]]] = {
     r"on_doubt='skip' until it has caught up, and then delete and insert again": accept_loss,
     r"was deleted.* (?:[Cc]all|subscribe) again": restart,
     r"There is no topic '(.+)'. Create it": create_topic,
-    r"empty its tables.* If retention .* `aegis (cdc snapshot)` for each table": refill_mirror,
+    r"To start again, empty its tables": start_anew,
 }
 """Each function gets the feature, and the groups of its pattern."""
 

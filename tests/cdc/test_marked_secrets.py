@@ -272,7 +272,13 @@ def play(tmp_path_factory):
 
 
 @pytest.mark.mistakes
-@pytest.mark.parametrize("name", MISTAKES)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.release] * (number > 0))
+        for number, name in enumerate(MISTAKES)
+    ],
+)
 def test_a_planted_mistake_is_found(play, name):
     mistake, moves, readers = MISTAKES[name]
     assert_found(mistake, fails(lambda: play(moves, readers)))

@@ -11,6 +11,7 @@ records in transit between tasks are cut, and then the state and the results are
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
@@ -19,7 +20,7 @@ from aegis_cluster import versions
 from aegis_cluster.basics.topic_roles import PROCESSOR
 from aegis_cluster.broker.replica.expiry import REPARTITION_SUFFIX
 from aegis_cluster.broker.transactions.leaders import LeaderCache
-from aegis_cluster.errors import AegisError, InvalidTopic, NotLeader, NotReady
+from aegis_cluster.errors import AegisError, InvalidTopic, NotLeader, NotReady, PeerViolation
 from aegis_cluster.ids import GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC, RecordOffset
 from aegis_cluster.wire.descriptions import FEED_KIND
 from aegis_cluster.wire.frame import SEAL
@@ -249,11 +250,12 @@ class Erasures:
         answers: dict[int, Message | None] = {}
 
         def answered(number: int, reply: Reply | AegisError) -> None:
+            answers[number] = None
             if isinstance(reply, AegisError):
                 self._leaders.failed(calls[number].log, reply)
-                answers[number] = None
             else:
-                answers[number] = read(calls[number].reply, reply.fields)
+                with suppress(PeerViolation):
+                    answers[number] = read(calls[number].reply, reply.fields)
             if len(answers) == len(calls):
                 self._run(steps, [answers[n] for n in range(len(calls))], done, refuse)
 

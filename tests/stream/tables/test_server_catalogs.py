@@ -128,7 +128,7 @@ def test_the_catalog_of_mysql_follows_migrations_and_masks(started, tmp_path):
         return table.key, [(column.name, column.type, column.members) for column in table.columns]
 
     async def follow(url):
-        masks = {"t": CDCConfig(masks={"secret": "*"})}
+        masks = {"t": CDCConfig(masks={"secret": "*"}, reveal=["c"])}
         async with (
             StreamingEngine.open(tmp_path) as engine,
             CDCEngine(engine, MySQLSource(url, name="shop"), tables=masks) as cdc,
