@@ -9,6 +9,7 @@ import select
 import sqlite3
 from collections import defaultdict
 from contextlib import AsyncExitStack, closing, contextmanager, suppress
+from dataclasses import replace
 
 import pyarrow as pa
 
@@ -28,7 +29,9 @@ from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.scan import scan
 from aegis_cluster.event import ERASED, AggregateRoot, Event, EventStore, SubjectKeys
 from aegis_cluster.stream import StreamProcessor, TableSink, changes
+from aegis_cluster.testing import world
 from aegis_cluster.testing.knobs import patched
+from aegis_cluster.testing.plan import SMALL_STORE
 from aegis_cluster.testing.simulator.object_store import SimulatedStore
 from chaos.application.cluster import Cluster
 from chaos.tiering import TINY_OBJECTS
@@ -40,6 +43,8 @@ WITHOUT_WAITS = (
     (mysql_connection, "HEARTBEAT_NS", 5_000_000),
 )
 """No simulated time passes while a source waits for its server."""
+LARGE_JOURNAL = replace(SMALL_STORE, journal_bytes=256 * 1024, direct_log_bytes=64 * 1024)
+"""As on a real node, most frames pass through it, and later ones do not overwrite them soon."""
 ZSTD = b"\x28\xb5\x2f\xfd"
 
 
@@ -184,6 +189,12 @@ class MarkedShop(Cluster):
         column = self.chance.choice(self.columns)
         self.change(f"UPDATE users SET {column} = '{self.secret(column)}' WHERE id = {updated}")
         self.change(f"DELETE FROM users WHERE id = {deleted}")
+
+    def write_briefly(self, count):
+        """Insert and delete users at once, which fills more of a journal than later writes do."""
+        rows = ", ".join(f"({-n}, '{self.secret('mail')}')" for n in range(1, count + 1))
+        self.change(f"INSERT INTO users (id, mail) VALUES {rows}")
+        self.change("DELETE FROM users WHERE id < 0")
 
     # ---- programs
 
@@ -332,5 +343,6 @@ def unpacked(record):
 @contextmanager
 def marked_shop(directory, database, seed, nodes=3):
     shop = MarkedShop(directory, database, random.Random(seed))
-    with patched([*TINY_OBJECTS, *WITHOUT_WAITS]), shop.running(seed, nodes):
+    knobs = *TINY_OBJECTS, *WITHOUT_WAITS, (world, "SMALL_STORE", LARGE_JOURNAL)
+    with patched(knobs), shop.running(seed, nodes):
         yield shop

@@ -16,6 +16,7 @@ from aegis_cluster.cdc.mirror.columns import MirroredColumns
 from aegis_cluster.storage.journal.journal import Journal
 from aegis_cluster.stream.views.input_steps import LoggedStep
 from aegis_cluster.testing.postgres_server import postgres
+from aegis_cluster.testing.simulator.scheduler import SECOND
 from chaos.servers.mariadb_server import mariadb
 from chaos.servers.mysql_server import mysql
 from tests.cdc.marked_shop import ServerShop, SQLiteShop, marked_shop
@@ -25,8 +26,8 @@ from tests.planted import assert_found, fails, replacing, shared
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 
 READERS = ("debezium", "live_table", "view")
-MOVES = ("mask", "exclude", "add_column", "drop_column", "roll_back")
-FAULTS = ("kill_connector", "kill_reader", "lose_power", "stop_reader", "nothing")
+MOVES = ("mask", "exclude", "add_column", "drop_column", "roll_back", "erase_subject")
+FAULTS = ("kill_connector", "kill_reader", "lose_power", "stop_reader", "lose_store", "nothing")
 
 
 def initial(value):
@@ -56,6 +57,7 @@ class Trial:
             "mirror": self.mirror,
             **{name: getattr(shop, name)().start() for name in ("subscription", *readers)},
         }
+        shop.write_briefly(100)
         self.work()
         shop.sleep(3)
         assert shop.leaks(["mail"]), "The search finds nothing."
@@ -142,7 +144,10 @@ class Trial:
             node.lose_power()
             shop.sleep(self.chance.uniform(0, 10))
             node.start()
-        elif fault != "nothing":
+        elif fault == "lose_store" and shop.store:
+            shop.store.is_down = True
+            shop.world.scheduler.after(20 * SECOND, setattr, shop.store, "is_down", False)
+        elif fault.startswith("kill"):
             process = self.connector if fault == "kill_connector" else self.readers[name]
             process.kill()
             process.start()
@@ -242,7 +247,8 @@ MASK = [("mask", "nothing")]
 MISTAKES = {
     "the journal keeps old rounds": (replacing(Journal, "wipe", lambda _: None), MASK, ()),
     "remote objects are not awaited": (
-        replacing(RemoteWriters, "has_objects_before", lambda *_: False), MASK, (),
+        replacing(RemoteWriters, "has_objects_before", lambda *_: False),
+        [("mask", "lose_store")], (),
     ),
     "readers are not awaited": (
         replacing(erasure, "_behind", lambda *_: []), [("mask", "stop_reader")], (),
