@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from aegis_cluster.storage.shard.checkpoints import Checkpoints
 from tests.storage.machine import Machine
 
 SEEDS = 300
@@ -31,6 +32,19 @@ def run(seed: int, steps: int = STEPS) -> Machine:
 def test_durable_frames_survive_any_crash(start: int) -> None:
     for seed in range(start, start + SEEDS_PER_CASE):
         print(f"SEED {seed}")  # noqa: T201 - shown by pytest when the seed fails
+        run(seed)
+
+
+@pytest.mark.slow
+def test_wipes_of_the_journal_lose_no_durable_frame(monkeypatch: pytest.MonkeyPatch) -> None:
+    begin = Checkpoints.begin
+
+    def begin_with_wipe(checkpoints):
+        checkpoints.wipe_journal()
+        return begin(checkpoints)
+
+    monkeypatch.setattr(Checkpoints, "begin", begin_with_wipe)
+    for seed in range(40):
         run(seed)
 
 
