@@ -62,7 +62,9 @@ def captured_tables(catalog: Catalog) -> Iterator[CaptureCheck]:
 
 
 def named_tables(source: Source) -> list[str]:
-    """Return the tables that a source's `tables` has by name, and not by a pattern."""
+    """Return the tables that a source has to capture, since `tables` has them by name."""
+    if getattr(source, "is_for_views", False):
+        return []
     tables = getattr(getattr(source, "definition", None), "tables", None)
     return [name for name in tables or () if not is_pattern(name)]
 

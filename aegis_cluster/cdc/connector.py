@@ -29,7 +29,7 @@ from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.basics.concurrency.tasks import Tasks, background_tasks
 from aegis_cluster.cdc.bad_changes import SkipPolicy
 from aegis_cluster.cdc.catalog_keeper import CatalogKeeper, as_in_feed
-from aegis_cluster.cdc.checks import require_captured
+from aegis_cluster.cdc.checks import named_tables, require_captured
 from aegis_cluster.cdc.column_filter import ColumnFilter
 from aegis_cluster.cdc.control_topic import identity_of as identity_of
 from aegis_cluster.cdc.control_topic import newest, store
@@ -115,7 +115,6 @@ class Connector:
     """Runs until it is cancelled, or fails with an error that a retry would not solve.
 
     skip: ids and patterns of bad changes to skip.
-    required: the names of tables without which it stops.
     """
 
     def __init__(
@@ -129,9 +128,7 @@ class Connector:
         skip: Sequence[str] = (),
         edits: ConnectorEdits | None = None,
         signals: SignalChoice | None = None,
-        required: Sequence[str] = (),
     ) -> None:
-        self._required = required
         self.state = ConnectorState()
         self.subject = ConsumerIdentity("connector", info.name, "")
         self.last_error: AegisError | None = None
@@ -174,7 +171,7 @@ class Connector:
         """Note what the source reports, in its thread."""
         self._tracker.settings.update_tables(tables)
         if tables.catalog is not None:
-            require_captured(tables.catalog, self._required)
+            require_captured(tables.catalog, named_tables(self.source))
             self.signals.choose_tables(as_in_feed(tables.catalog, self._tracker.settings))
 
     def _take_catalog(self, catalog: Catalog) -> None:

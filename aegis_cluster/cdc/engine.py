@@ -17,7 +17,7 @@ from aegis_cluster.basics.concurrency.failure import FirstError
 from aegis_cluster.basics.concurrency.tasks import background_tasks, report_failure_of
 from aegis_cluster.basics.options import invalid_option, parse_options
 from aegis_cluster.cdc.bad_changes import skip_ids, skipped_changes
-from aegis_cluster.cdc.checks import named_tables, require_captured
+from aegis_cluster.cdc.checks import require_captured
 from aegis_cluster.cdc.column_filter import ColumnFilter
 from aegis_cluster.cdc.commands import SNAPSHOT, ConnectorControl, command, tables_of
 from aegis_cluster.cdc.commands import running_connector as running_connector
@@ -212,8 +212,6 @@ class CDCEngine(ScopedTask):
             skip=self._skip,
             edits=edits,
             signals=self.tuning.signals,
-            # Views name tables that only their database can read, and refuse the others themselves.
-            required=named_tables(self._source) if self.tuning == Tuning() else (),
         )
         self._connector.state.erasing = edits.erasing
         self._connector.on_change = self._news.set

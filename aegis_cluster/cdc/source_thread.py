@@ -88,6 +88,9 @@ class SourceThread(Generic[D]):
         """Problems that last, by subject. The connector shows them in its state and metrics."""
         self.signal_tables: set[str] = set()
         """The full names of the tables of which a snapshot needs only one row; see `signals`."""
+        self.is_for_views = False
+        """Whether `tables` may name what cannot be captured. Views check their tables themselves,
+        and their database may compute them."""
         self.is_checkpoint_wanted: Callable[[], bool] = lambda: False
         """Whether a `read` without changes should return soon. The connector replaces it."""
         self._thread: ThreadPoolExecutor | None = None

@@ -161,3 +161,7 @@ def test_a_table_that_cannot_be_captured_is_refused_by_name_and_is_never_equal(s
     naming = shop.connector({"tables": ["users", "boxes"]})
     assert "is virtual" in naming.plan().refusals[0]
     assert "is virtual" in str(naming.start())
+    for_views = shop.connector({"tables": ["users", "boxes"]})
+    for_views.part._source.is_for_views = True
+    assert not for_views.plan().refusals
+    started(for_views)

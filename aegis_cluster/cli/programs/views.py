@@ -21,6 +21,7 @@ from aegis_cluster.cdc import PostgresSource, planners_of
 from aegis_cluster.cdc import engine as capturing
 from aegis_cluster.cdc.configuration import ConnectorConfig, source_at
 from aegis_cluster.cdc.source import NEW_FEED_ADVICE
+from aegis_cluster.cdc.source_thread import SourceThread
 from aegis_cluster.cli.output.bars import ProgressLine
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.programs.connector import LOOK_S, ShownCapture
@@ -163,6 +164,8 @@ class ViewsProgram(Program):
             self._given.source,
             name=self._feed, tables=tables, descendants=True, on_lost_slot="snapshot",
         )  # fmt: skip
+        assert isinstance(source, SourceThread)
+        source.is_for_views = True
         self._config = ConnectorConfig(source, TopicConfig(retention=RETENTION), {})
         self._built = given
 
