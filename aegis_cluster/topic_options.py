@@ -24,6 +24,7 @@ from aegis_cluster.basics.options import (
 from aegis_cluster.basics.quantities import duration_text, size_text
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
+from aegis_cluster.wire.descriptions import DELETE_REMOTE
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Size
@@ -223,7 +224,10 @@ class TopicConfig(Options):
         """
         if self.kind != TOPIC_KIND:
             raise ConfigError(f"kind = {self.kind!r}: a topic keeps its kind.", key="kind")
-        return self._given_settings()
+        changes = self._given_settings()
+        if changes.get("remote_storage") == "off":  # Kafka's consent to a deletion is used up
+            changes["kafka_configs"] = {DELETE_REMOTE: None}
+        return changes
 
     def _given_settings(self) -> dict[str, Any]:
         given = {

@@ -74,6 +74,7 @@ class ModelKafka:
     def __init__(self, rng: random.Random, failures: float = 0.0) -> None:
         self.properties: dict[str, str] = {}
         self.rng = rng
+        self.codec = "none"
         self.failures = failures
         self.logs: dict[TopicPartition, ModelLog] = {}
         self.known_groups: dict[str, SourceGroup] = {}
@@ -127,7 +128,13 @@ class ModelKafka:
         logs = {partition: self.logs[partition] for partition in partitions}
         return {p: SourceBounds(g.start, g.end, g.end + g.open_offsets) for p, g in logs.items()}
 
-    async def groups(self) -> list[SourceGroup]:
+    async def compression(self, topic: str) -> str:
+        await self.answer()
+        return self.codec
+
+    async def groups(
+        self, partitions: Collection[TopicPartition], *, must_be_all: bool
+    ) -> list[SourceGroup]:
         await self.answer()
         return list(self.known_groups.values())
 
@@ -136,9 +143,6 @@ class ModelKafka:
 
     async def quotas(self) -> tuple[list[QuotaChange], list[str]]:
         return self.rates, []
-
-    async def users(self) -> list[str]:
-        return []
 
     def reader(self) -> ModelReader:
         return ModelReader(self)

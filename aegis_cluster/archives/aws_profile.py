@@ -35,7 +35,7 @@ def profile_options() -> dict[str, Any]:
         credentials.get_frozen_credentials()  # an expired login fails here
     except (BotoCoreError, ClientError) as error:
         raise ConfigError(
-            f"The profile {profile!r} of AWS_PROFILE cannot be used: {error}"
+            f"The profile {profile!r} of AWS_PROFILE cannot be used: {error}", key="AWS_PROFILE"
         ) from None
 
     def current() -> dict[str, Any]:

@@ -46,6 +46,8 @@ _RESTORE_OBJECTS: Final = (
     " rule. `aegis backup create` writes the files that a new backup needs again."
 )
 _BEYOND_END: Final = "status code: 416|InvalidRange|StartTooLarge"
+_NEVER_WRITTEN: Final = "aegis-no-such-object"
+_MISSING: Final = "NoSuchKey|BlobNotFound"
 _AGAIN: Final = "Run the command again when the store has recovered."
 _BUSY_CODES: Final = (
     "RequestTimeout|SlowDown|InternalError|OperationAborted|.*(Throttl|RequestLimitExceeded).*"
@@ -75,6 +77,7 @@ class ObjectStore:
             raise ConfigError(
                 f"An object store needs obstore: {install_command('backup')}."
             ) from None
+        _strip_variables()
         self._url = url.rstrip("/")
         self._errors = (exceptions.BaseError, OSError, ValueError)
         self._has_connected = self._sends_checksums = False
@@ -117,19 +120,28 @@ class ObjectStore:
                 ArchiveEntry(item["path"], item["size"], item["last_modified"].timestamp())
                 for item in page
             )
+        self._confirm_list(folder)
         return iter(found)
 
     def folders(self, folder: str) -> list[str]:
         listed = self._retried("read", lambda: self._store.list_with_delimiter(folder))
+        self._confirm_list(folder)
         return [path.rstrip("/").rpartition("/")[2] for path in listed["common_prefixes"]]
+
+    def _confirm_list(self, folder: str) -> None:
+        """obstore takes a proxy's page with the status 200 for the end of a list."""
+        try:
+            self._store.get(f"{folder}/{_NEVER_WRITTEN}".lstrip("/"))
+        except self._errors:
+            return
+        raise self._failed("read", _StoreFailure("another server answers in its place", _AGAIN))
 
     def read_range(self, name: str, start: int, size: int) -> bytes | None:
         def get() -> bytes | None:
             try:
                 return bytes(self._store.get_range(name, start=start, length=size))
             except FileNotFoundError as error:
-                if "NoSuchBucket" in str(error):
-                    raise
+                _require_proof(error)
                 return None
             except self._errors as error:
                 if not re.search(_BEYOND_END, str(error)):
@@ -142,7 +154,8 @@ class ObjectStore:
         def get() -> bytes | None:
             try:
                 return bytes(self._store.get(name).bytes())
-            except FileNotFoundError:
+            except FileNotFoundError as error:
+                _require_proof(error)
                 return None
 
         return self._retried("read", get)
@@ -168,7 +181,8 @@ class ObjectStore:
         def delete_all() -> bool:
             try:
                 self._store.delete(list(names))
-            except FileNotFoundError:  # only S3 goes on after a missing object
+            except FileNotFoundError as error:  # only S3 goes on after a missing object
+                _require_proof(error)
                 return len(names) == 1
             return True
 
@@ -196,6 +210,11 @@ class ObjectStore:
                 since_s = since_s or time.monotonic()
                 if not self._may_retry(failure, since_s) or self._stopped.wait(pauses.next_s()):
                     raise self._failed(verb, failure) from error
+            except BaseException as error:
+                if type(error).__name__ != "PanicException":  # no module exports this class
+                    raise
+                failure = _StoreFailure(f"its client has failed ({error})", _CHECK_ACCESS)
+                raise self._failed(verb, failure) from None
             else:
                 self._has_connected = True
                 return result
@@ -220,6 +239,19 @@ class ObjectStore:
             advice=failure.advice.replace(_AGAIN, "").strip(),
             **({"is_in_cold_storage": True} if failure.advice == _RESTORE_OBJECTS else {}),
         )
+
+
+def _require_proof(error: FileNotFoundError) -> None:
+    """Raise unless the store itself has said that an object is missing. A proxy says 404 too."""
+    if "status code: 404" in str(error) and not re.search(_MISSING, str(error)):
+        raise error
+
+
+def _strip_variables() -> None:
+    """A secret that `echo` has written ends with a line break, at which obstore panics."""
+    for name, value in list(os.environ.items()):
+        if name.startswith(("AWS_", "AZURE_", "GOOGLE_")) and value != value.strip():
+            os.environ[name] = value.strip()
 
 
 def _private_ca(scheme: str) -> dict[str, Any]:
@@ -286,6 +318,8 @@ def _failure_of(text: str) -> _StoreFailure:
     reason = found(r"<Message>(.+?)</Message>") or found(r"(.*)")
     if status == "507" or "Quota" in code:
         return _StoreFailure(reason, FREE_SPACE)
+    if status == "404" and not code:
+        return _StoreFailure("another server answers in its place (404)", _AGAIN, True)
     is_busy = re.fullmatch(r"408|429|5(?!01)\d\d", status)
     if is_busy or re.fullmatch(_BUSY_CODES, code):
         return _StoreFailure(f"{reason} ({status or code})", _AGAIN, True)

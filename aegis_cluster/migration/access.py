@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from aegis_cluster.client.admin import acls, quotas
-from aegis_cluster.errors import ConfigError, SourceError, SourceUnavailable
+from aegis_cluster.errors import ConfigError
 from aegis_cluster.migration.target import REQUEST_S
-from aegis_cluster.monitoring.explain.findings import join_names
 from aegis_cluster.security.acl.model import Mode, check_rule
 
 if TYPE_CHECKING:
@@ -32,14 +30,9 @@ async def copy_access(
         remarks += await _copy_quotas(cluster, source, is_dry_run=is_dry_run)
     if unasked := [f"--{name}" for name in ("acls", "quotas") if not getattr(options, name)]:
         remarks.append(f"Only copied on request: {', '.join(unasked)}.")
-    whose = ""
-    with suppress(SourceError, SourceUnavailable):  # this needs `describe` on the cluster
-        if users := await source.users():
-            whose = f", such as those of {join_names(users)}"
     remarks.append(
-        f"Never copied: passwords{whose} (`aegis user add` sets them), delegation tokens, the"
-        " configs of brokers and groups, and the progress of groups with the protocols `share`"
-        " and `streams`. Producers get new ids."
+        "Never copied: passwords (`aegis user add` sets them), delegation tokens, and the configs"
+        " of brokers and groups. Producers get new ids."
     )
     return remarks
 

@@ -10,6 +10,7 @@ from aegis_cluster.monitoring.explain.findings import join_names, pluralize
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
+    from aegis_cluster.migration.options import ImportOptions
     from aegis_cluster.migration.source import ImportSource, SourceBounds, SourceGroup
 
 
@@ -20,8 +21,10 @@ class Observation(NamedTuple):
     groups: Sequence[SourceGroup]
 
 
-async def observe(source: ImportSource, partitions: Collection[TopicPartition]) -> Observation:
-    groups = await source.groups()
+async def observe(
+    source: ImportSource, partitions: Collection[TopicPartition], options: ImportOptions
+) -> Observation:
+    groups = await source.groups(partitions, must_be_all=options.needs_all_groups)
     return Observation(await source.bounds(partitions), groups)
 
 

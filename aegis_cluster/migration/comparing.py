@@ -117,15 +117,15 @@ async def compare(
     ranges: Mapping[TopicPartition, range],
     *,
     is_final: bool,
-    on_progress: Callable[[int], None] = lambda _: None,
+    on_compared: Callable[[SourceRange], None] = lambda _: None,
 ) -> None:
     """Raise `SourceError` unless both sides have the same in these ranges. Raises `OutOfRange` too.
 
     is_final: the source has no later records that could have replaced these.
-    on_progress: gets each number of offsets that are done.
+    on_compared: gets each part that is done.
     """
     watched: dict[TopicPartition, set[bytes]] = {partition: set() for partition in ranges}
-    watched = await _compare_once(cluster, source, ranges, watched, is_final, on_progress)
+    watched = await _compare_once(cluster, source, ranges, watched, is_final, on_compared)
     while watched:
         watched = await _compare_once(cluster, source, ranges, watched, is_final, lambda _: None)
 
@@ -136,7 +136,7 @@ async def _compare_once(
     ranges: Mapping[TopicPartition, range],
     watched: Mapping[TopicPartition, set[bytes]],
     is_final: bool,
-    on_progress: Callable[[int], None],
+    on_compared: Callable[[SourceRange], None],
 ) -> dict[TopicPartition, set[bytes]]:
     """Compare the partitions of `watched`, and return those that need another pass."""
     infos = {partition: cluster.metadata.topic(partition.topic) for partition in watched}
@@ -162,7 +162,7 @@ async def _compare_once(
         except Difference as difference:
             advice = start_over(partition.topic)
             raise SourceError(f"{partition} differs: {difference}. {advice}") from None
-        on_progress(len(offsets))
+        on_compared(part)
 
     async with aclosing(read_ranges(cluster, source, {p: ranges[p] for p in watched})) as theirs:
         async for parts in theirs:

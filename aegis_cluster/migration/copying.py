@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.migration.options import ImportOptions
     from aegis_cluster.migration.planning import TopicPlan
     from aegis_cluster.migration.source import ImportSource, SourceReader
-    from aegis_cluster.wire.descriptions import TopicInfo
+    from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
 
 RECHECKED_OFFSETS: Final = 100
 """So many offsets before its end are compared when the copy of a partition is resumed."""
@@ -54,10 +55,10 @@ class ImportProgress:
     records: int = 0
     remarks: dict[str, None] = field(default_factory=dict)
 
-    def remark(self, text: str) -> None:
+    def remark(self, text: str, level: int = logging.INFO) -> None:
         if text not in self.remarks:
             self.remarks[text] = None
-            log.info("%s", text)
+            log.log(level, "%s", text)
 
 
 async def plan_topics(
@@ -76,6 +77,17 @@ async def plan_topics(
     ]
 
 
+async def compression_for(
+    source: ImportSource, topic: str, settings: TopicSettings, options: ImportOptions
+) -> str:
+    """Return the codec of a copy. Its readers know that of the source, and its limit fits it."""
+    if settings.compression != "none":
+        return settings.compression
+    with suppress(SourceError):  # as with OAuth; the cutover checks the size in any case
+        return options.compression or await source.compression(topic)
+    return "none"
+
+
 class Copier:
     """One run of an import. After an error, a new one resumes from the ends of the logs."""
 
@@ -88,8 +100,11 @@ class Copier:
     ) -> None:
         self.partitions: dict[TopicPartition, CopiedPartition] = {}
         self.plans: list[TopicPlan] = []
+        self.leaves_out_obstacles = False
+        """Whether a topic that is new or gone in the source only stops its own copy."""
         self._cluster = cluster
         self._source = source
+        self._codecs: dict[str, str] = {}
         self._options = options
         self._progress = progress
         self._reader: SourceReader = source.reader()
@@ -106,9 +121,7 @@ class Copier:
         """Create what the source has got, and check what it has lost. Raises `SourceError`."""
         local = await target.local_topics(self._cluster)
         self.plans = await plan_topics(self._cluster, self._source, self._options)
-        obstacles = [obstacle for plan in self.plans for obstacle in plan.obstacles]
-        if obstacles := obstacles + self._vanished(local):
-            raise SourceError(" ".join(obstacles))
+        self._check_obstacles(local)
         importing = [plan for plan in self.plans if plan.state != "cut over"]
         infos = await map_concurrently(self._copy_of, importing)
         self._progress.topics = {info.name for info in infos}
@@ -127,10 +140,20 @@ class Copier:
             self._progress.remark(remark)
         return await target.create_copy(self._cluster, plan)
 
+    def _check_obstacles(self, local: dict[str, TopicInfo]) -> None:
+        if removed := sorted(self._progress.topics - self._cluster.metadata.topics.keys()):
+            raise SourceError(f"The copy of {removed[0]} was removed while it was being imported.")
+        of_copies = [why for plan in self.plans if plan.state != "new" for why in plan.obstacles]
+        others = [why for plan in self.plans if plan.state == "new" for why in plan.obstacles]
+        others += self._vanished(local)
+        if of_copies or (others and not self.leaves_out_obstacles):
+            raise SourceError(" ".join([*of_copies, *others]))
+        for obstacle in others:
+            self._progress.remark(obstacle, logging.WARNING)
+        self.plans = [plan for plan in self.plans if not plan.obstacles]
+
     def _vanished(self, local: dict[str, TopicInfo]) -> list[str]:
         listed = {plan.source.name for plan in self.plans}
-        if removed := sorted(self._progress.topics - self._cluster.metadata.topics.keys()):
-            return [f"The copy of {removed[0]} was removed while it was being imported."]
         return [
             f"Kafka has no topic {name} any more, or hides it. Its copy is unchanged; `aegis kafka"
             f" import-remove --topics {name}` removes it."
@@ -221,8 +244,13 @@ class Copier:
 
     async def _store(self, chunk: Chunk) -> None:
         copied = self.partitions[chunk.partition]
-        compression = self._options.compression_of(copied.info.settings)
-        batches = list(batches_of(chunk, copied.end, compression))
+        topic = copied.info.name
+        if chunk.records and topic not in self._codecs:
+            settings = copied.info.settings
+            self._codecs[topic] = await compression_for(
+                self._source, topic, settings, self._options
+            )
+        batches = list(batches_of(chunk, copied.end, self._codecs.get(topic, "none")))
         if not batches and copied.log_start >= min(copied.source.start, copied.end):
             return
         try:

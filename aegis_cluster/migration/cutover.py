@@ -6,28 +6,30 @@ Each step can be repeated, and only the last one changes what other programs may
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
-from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.message import now_ms
-from aegis_cluster.errors import Forbidden, GroupNotFound, SourceError, SourceUnavailable
+from aegis_cluster.errors import SourceError, SourceUnavailable
+from aegis_cluster.limits import MIB
 from aegis_cluster.migration import planning, target
 from aegis_cluster.migration.access import copy_access
 from aegis_cluster.migration.blockers import Observation, blockers_of, observe
 from aegis_cluster.migration.comparing import compare
 from aegis_cluster.migration.copying import plan_topics
+from aegis_cluster.migration.groups import GroupMove, moving_groups
 from aegis_cluster.migration.importer import KafkaImport
+from aegis_cluster.migration.named_schemas import NamedSchemas
 from aegis_cluster.migration.schemas import copy_schemas, read_registry
 from aegis_cluster.migration.source import OutOfRange
 from aegis_cluster.migration.status import StatusStore, TopicStatus, cutover_key
 from aegis_cluster.migration.target import REQUEST_S
+from aegis_cluster.schemas.registry import Registry
 from aegis_cluster.wire.descriptions import UNTIERED
-from aegis_cluster.wire.messages.hosted import CommitHosted, OffsetWithMetadata
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -35,13 +37,11 @@ if TYPE_CHECKING:
     from aegis_cluster.migration.copying import CopiedPartition
     from aegis_cluster.migration.options import ImportOptions
     from aegis_cluster.migration.planning import TopicPlan
+    from aegis_cluster.migration.ranges import SourceRange
     from aegis_cluster.migration.source import ImportSource
-
-    Offsets = Mapping[TopicPartition, tuple[int, str]]
 
 QUIET_S: Final = 6.0
 """Longer than the usual interval between a consumer's commits."""
-OFFSETS_AT_ONCE: Final = 100
 
 
 @dataclass(slots=True)
@@ -98,25 +98,26 @@ class Cutover:
 
     async def _switch(self, plans: list[TopicPlan]) -> None:
         partitions = _partitions_of(plans)
-        first = await observe(self._source, partitions)
+        first = await self._observe(partitions)
         await asyncio.sleep(self._quiet_s)
-        quiet = await observe(self._source, partitions)
+        quiet = await self._observe(partitions)
         _refuse_changes(first, quiet)
         copies = await self._copy_rest(partitions, quiet)
-        groups = {
-            group.name: offsets
-            for group in quiet.groups
-            if (offsets := {p: at for p, at in group.offsets.items() if p in copies})
-        }
+        groups = [
+            GroupMove(self._cluster, it, copies) for it in moving_groups(quiet.groups, copies)
+        ]
         await self._check_groups(groups)
-        await self._check_settings(plans)
-        await self._compare(copies)
-        await self._copy_the_others()
-        _refuse_changes(quiet, await observe(self._source, partitions))
+        await self._check_settings(plans, copies)
+        await self._copy_the_others(await self._compare(copies))
+        _refuse_changes(quiet, await self._observe(partitions))
         await self._note_groups(copies, groups)
-        for name, offsets in groups.items():
-            await self._commit(name, offsets)
+        for group in groups:
+            self._result.remarks += await group.commit()
+            self._result.groups.append(group.group.name)
         await self._open(copies, groups)
+
+    async def _observe(self, partitions: list[TopicPartition]) -> Observation:
+        return await observe(self._source, partitions, self._options)
 
     async def _check_open(self, plans: list[TopicPlan]) -> None:
         """Name the records that Kafka has got after an earlier cutover."""
@@ -143,11 +144,12 @@ class Cutover:
         copies = importer.partitions
         ends = {partition: quiet.bounds[partition].end for partition in partitions}
         if {partition: copied.end for partition, copied in copies.items()} != ends:
-            _refuse_changes(quiet, await observe(self._source, partitions))
+            _refuse_changes(quiet, await self._observe(partitions))
             _refuse(["Kafka's topics or partitions have changed meanwhile."])
         return copies
 
-    async def _compare(self, copies: Mapping[TopicPartition, CopiedPartition]) -> None:
+    async def _compare(self, copies: Mapping[TopicPartition, CopiedPartition]) -> NamedSchemas:
+        named = NamedSchemas()
         ranges = {}
         for partition, copied in copies.items():
             first = max(copied.log_start, copied.source.start)
@@ -156,25 +158,35 @@ class Cutover:
             ranges[partition] = range(first, copied.end)
         total = sum(map(len, ranges.values()))
 
-        def count(offsets: int) -> None:
-            self._result.compared_offsets += offsets
+        def count(part: SourceRange) -> None:
+            named.add(part.partition.topic, part.records)
+            self._result.compared_offsets += len(part.offsets)
             self._on_compared(self._result.compared_offsets, total)
 
         try:
-            await compare(self._cluster, self._source, ranges, is_final=True, on_progress=count)
+            await compare(self._cluster, self._source, ranges, is_final=True, on_compared=count)
         except OutOfRange as error:
             raise SourceUnavailable(
                 f"Kafka has deleted records of {error.partition} while they were compared."
                 " Repeat the cutover."
             ) from None
+        return named
 
-    async def _copy_the_others(self) -> None:
+    async def _copy_the_others(self, named: NamedSchemas) -> None:
         session = self._engine.session
-        if theirs := await read_registry(session, self._source, self._options.schema_registry):
+        theirs = await read_registry(session, self._source, self._options.schema_registry)
+        if "schemas" not in self._options.skip_checks:
+            _refuse(named.unresolved(theirs))
+        theirs = theirs or Registry()
+        for _, _, ids in named.unknown(theirs):  # no new schema gets one of them
+            theirs.last_id = max(theirs.last_id, *ids)
+        if theirs.last_id:
             await copy_schemas(session, theirs)
         self._result.remarks += await copy_access(self._cluster, self._source, self._options)
 
-    async def _check_settings(self, plans: list[TopicPlan]) -> None:
+    async def _check_settings(
+        self, plans: list[TopicPlan], copies: Mapping[TopicPartition, CopiedPartition]
+    ) -> None:
         """Name the settings that differ. Retention begins with the cutover, so a copy that would
         keep less than Kafka is not opened."""
         configs = await self._source.configs([plan.source.name for plan in plans])
@@ -189,6 +201,8 @@ class Cutover:
                     " both the same retention and cleanup, here by `aegis topic alter`; you can"
                     " shorten it after the cutover."
                 )
+            elif here.deletes and here.retention_bytes is not None:
+                blockers += await self._size_blockers(name, here.retention_bytes, copies)
             theirs = asdict(in_kafka)
             ours = asdict(here) | {"is_importing": False}
             compared = (key for key in theirs if key not in UNTIERED)  # this cluster's choice
@@ -199,72 +213,54 @@ class Cutover:
                 )
         _refuse(blockers)
 
+    async def _size_blockers(
+        self, topic: str, limit: int, copies: Mapping[TopicPartition, CopiedPartition]
+    ) -> list[str]:
+        """The same records may take more bytes here, and Kafka keeps a segment beyond its limit."""
+
+        async def size_of(partition: TopicPartition) -> int:
+            info = copies[partition].info
+            return (await target.append(self._cluster, info, partition.partition)).size
+
+        largest = max(await map_concurrently(size_of, [p for p in copies if p.topic == topic]))
+        if largest <= limit:
+            return []
+        enough = math.ceil(1.1 * largest / MIB)
+        return [
+            f"A partition of {topic} takes {largest:,} bytes here, so its limit of {limit:,} would"
+            f" remove records that Kafka keeps. Run `aegis topic alter {topic} --retention-bytes"
+            f" {enough}MiB`; you can lower it after the cutover."
+        ]
+
     # ---- groups
 
-    async def _check_groups(self, groups: Mapping[str, Offsets]) -> None:
-        """Refuse to overwrite offsets here, unless an interrupted cutover has written them."""
+    async def _check_groups(self, groups: list[GroupMove]) -> None:
         statuses = await self._store.read()
         blockers = []
-        for name, offsets in groups.items():
-            deadline = self._cluster.deadline_in(REQUEST_S)
-            try:
-                state = await coordinators.describe_group(self._cluster, name, deadline)
-            except GroupNotFound:
-                continue
-            if state.members:
-                blockers.append(f"Group {name} has members here. Stop them for the cutover.")
-            stored = await coordinators.positions_of(self._cluster, name, offsets, deadline)
-            for partition, position in sorted(stored.items()):
-                begun = statuses.get(cutover_key(partition.topic), TopicStatus("", 0))
-                noted = begun.groups.get(name, {}).get(partition.partition)
-                if position.offset >= 0 and position.offset not in (offsets[partition][0], noted):
-                    blockers.append(
-                        f"Group {name} is at offset {position.offset} of {partition} here, and at"
-                        f" {offsets[partition][0]} in Kafka. To take Kafka's offsets, run `aegis"
-                        f" group delete {name}`."
-                    )
-                    break
+        for group in groups:
+            blockers += await group.blockers(statuses, replaces=self._options.replace_offsets)
         _refuse(blockers)
 
     async def _note_groups(
-        self, copies: Mapping[TopicPartition, CopiedPartition], groups: Mapping[str, Offsets]
+        self, copies: Mapping[TopicPartition, CopiedPartition], groups: list[GroupMove]
     ) -> None:
         notes: dict[str, TopicStatus] = {}
         for partition, copied in sorted(copies.items()):
             note = notes.setdefault(partition.topic, TopicStatus(self._source.address, now_ms()))
             note.ends.append(copied.end)
-        for name, offsets in groups.items():
-            for (topic, number), (offset, _) in offsets.items():
-                notes[topic].groups.setdefault(name, {})[number] = offset
+        for group in groups:
+            for (topic, number), offset in group.wanted.items():
+                notes[topic].groups.setdefault(group.group.name, {})[number] = offset
         await self._store.write({cutover_key(topic): note for topic, note in notes.items()})
-
-    async def _commit(self, group: str, offsets: Offsets) -> None:
-        cluster = self._cluster
-        deadline = cluster.deadline_in(REQUEST_S)
-        positions = {partition: offset for partition, (offset, _) in offsets.items()}
-        logs = cluster.metadata.logs_of(positions)
-        await coordinators.commit_positions(cluster, group, positions, logs, deadline)
-        self._result.groups.append(group)
-        noted = [OffsetWithMetadata(*p, logs[p], at, note=n) for p, (at, n) in offsets.items() if n]
-        with suppress(Forbidden):
-            for first in range(0, len(noted), OFFSETS_AT_ONCE):
-                some = tuple(noted[first : first + OFFSETS_AT_ONCE])
-                commit = CommitHosted(group, "", "", 0, 0, some)
-                await coordinators.ask_coordinator(cluster, commit, deadline)
-            return
-        self._result.remarks.append(
-            f"Group {group} has its offsets without their metadata, for which this user lacks"
-            " `cluster_action` on the cluster."
-        )
 
     async def _open(
         self,
         copies: Mapping[TopicPartition, CopiedPartition],
-        groups: Mapping[str, Offsets],
+        groups: list[GroupMove],
     ) -> None:
         async def note_end(partition: TopicPartition) -> None:
             copied = copies[partition]
-            read = (offsets[partition][0] for offsets in groups.values() if partition in offsets)
+            read = (group.wanted[partition] for group in groups if partition in group.wanted)
             read_to = min(read, default=copied.end)
             await target.append(self._cluster, copied.info, partition.partition, read_to=read_to)
 

@@ -87,6 +87,7 @@ class KafkaImport(Service):
 
     async def _prepare(self, copier: Copier, theirs: Registry | None) -> None:
         session = self._engine.session
+        await self._source.groups((), must_be_all=self._options.needs_all_groups)
         if self._options.schema_registry is None:
             theirs = await read_registry(session, self._source, None)
         if theirs is not None:
@@ -140,6 +141,7 @@ class KafkaImport(Service):
 
     async def _run(self, copier: Copier, pauses: RetryDelays) -> None:
         now = self._engine.cluster.now
+        copier.leaves_out_obstacles = self._follows
         await copier.refresh()
         self.partitions = copier.partitions
         goals = {partition: copied.source.stable for partition, copied in self.partitions.items()}
@@ -175,7 +177,7 @@ class KafkaImport(Service):
         schemas_at = now()
         while True:
             try:
-                after = await observe(self._source, list(self.partitions))
+                after = await observe(self._source, list(self.partitions), self._options)
                 self._blockers = blockers_of(before or after, after)
                 before = after
             except AegisError as error:

@@ -198,26 +198,78 @@ class KafkaSource:
 
         return await self._ask("the offsets", ask) if partitions else {}
 
-    async def groups(self) -> list[SourceGroup]:
-        def ask() -> list[SourceGroup]:
-            listed = self._admin.list_consumer_groups(request_timeout=ASK_S).result()
-            if listed.errors:  # a broker's groups would be missing
-                raise kafka.KafkaException(getattr(listed.errors[0], "args", listed.errors)[0])
-            names = sorted(group.group_id for group in listed.valid)
-            described = (
-                self._admin.describe_consumer_groups(names, request_timeout=ASK_S) if names else {}
-            )
-            offsets = {
-                name: self._admin.list_consumer_group_offsets(
-                    [kafka.ConsumerGroupTopicPartitions(name)],
-                    require_stable=True,
-                    request_timeout=ASK_S,
-                )[name]
-                for name in names
-            }
-            return [_group_of(described[name].result(), offsets[name].result()) for name in names]
+    async def compression(self, topic: str) -> str:
+        from aegis_cluster.migration.stored_codec import read_codec
 
-        return await self._ask("the groups", ask)
+        listed = await self._ask("the topics", lambda: self._admin.list_topics(topic, ASK_S))
+        leaders = {
+            TopicPartition(topic, number): partition.leader
+            for number, partition in listed.topics[topic].partitions.items()
+        }
+        bounds = await self.bounds(leaders)
+        longest = max(bounds, key=lambda partition: bounds[partition].length, default=None)
+        if longest is None or not bounds[longest].length:
+            return "none"
+        place = longest, leaders[longest], bounds[longest]
+        return await read_codec(self.address, self._security, *place)
+
+    async def groups(
+        self, partitions: Collection[TopicPartition], *, must_be_all: bool
+    ) -> list[SourceGroup]:
+        from aegis_cluster.migration.newer_groups import read_newer_groups
+
+        if must_be_all:
+            await self._check_view_of_groups()
+        groups = await self._ask("the groups", self._consumer_groups)
+        try:
+            groups += await read_newer_groups(self.address, self._security, set(partitions))
+        except (SourceError, SourceUnavailable):
+            if must_be_all:
+                raise
+        return await self._ask("the groups", lambda: self._with_offsets(groups, partitions))
+
+    async def _check_view_of_groups(self) -> None:
+        """Kafka leaves out the groups that a user may not describe, and reports no error."""
+
+        def ask() -> Any:
+            asked = self._admin.describe_cluster(
+                include_authorized_operations=True, request_timeout=ASK_S
+            )
+            return asked.result().authorized_operations or ()
+
+        if admin.AclOperation.DESCRIBE not in await self._ask("the login's rights", ask):
+            raise SourceError(
+                f"The login at {self.address} lacks Describe on the cluster, so Kafka may hide"
+                " groups that read these topics. Grant it, or add --skip-check groups if the login"
+                " may describe each of them."
+            )
+
+    def _consumer_groups(self) -> list[SourceGroup]:
+        listed = self._admin.list_consumer_groups(request_timeout=ASK_S).result()
+        if listed.errors:  # a broker's groups would be missing
+            raise kafka.KafkaException(getattr(listed.errors[0], "args", listed.errors)[0])
+        if not (names := sorted(group.group_id for group in listed.valid)):
+            return []
+        described = self._admin.describe_consumer_groups(names, request_timeout=ASK_S)
+        return [SourceGroup(name, {}, _members_in(described[name])) for name in names]
+
+    def _with_offsets(
+        self, groups: list[SourceGroup], partitions: Collection[TopicPartition]
+    ) -> list[SourceGroup]:
+        """Only these partitions are asked for, since an open transaction makes its own fail."""
+        if not partitions:
+            return groups
+        wanted = [kafka.TopicPartition(*partition) for partition in partitions]
+        asked = {
+            group.name: self._admin.list_consumer_group_offsets(
+                [kafka.ConsumerGroupTopicPartitions(group.name, wanted)],
+                require_stable=True,
+                request_timeout=ASK_S,
+            )[group.name]
+            for group in groups
+            if not group.is_share
+        }
+        return [_committed(it, asked[it.name]) if it.name in asked else it for it in groups]
 
     async def acls(self) -> tuple[list[Rule], list[str]]:
         anything = admin.AclBindingFilter(
@@ -241,13 +293,6 @@ class KafkaSource:
         from aegis_cluster.migration.quotas import read_quotas
 
         return await read_quotas(self.address, self._security)
-
-    async def users(self) -> list[str]:
-        def ask() -> list[str]:
-            asked: Any = self._admin.describe_user_scram_credentials(request_timeout=ASK_S)
-            return sorted(asked.result())
-
-        return await self._ask("the users", ask)
 
     def reader(self) -> KafkaReader:
         return KafkaReader(self.address, self._settings)
@@ -348,21 +393,29 @@ def _ours(partition: Any) -> TopicPartition:
     return TopicPartition(partition.topic, partition.partition)
 
 
-def _group_of(description: Any, committed: Any) -> SourceGroup:
-    if failed := next((row for row in committed.topic_partitions if row.error), None):
-        raise kafka.KafkaException(failed.error)
-    return SourceGroup(
-        description.group_id,
-        {
-            _ours(row): (row.offset, row.metadata or "")
-            for row in committed.topic_partitions
-            if row.offset >= 0
-        },
-        [
-            (f"{member.client_id}@{member.host.lstrip('/')}", _topics_of(member))
-            for member in description.members
-        ],
-    )
+def _members_in(described: Any) -> list[tuple[str, set[str]]]:
+    try:
+        members = described.result().members
+    except kafka.KafkaException as failure:
+        if failure.args[0].name() != "GROUP_ID_NOT_FOUND":  # it has ended meanwhile
+            raise
+        return []
+    return [(f"{it.client_id}@{it.host.lstrip('/')}", _topics_of(it)) for it in members]
+
+
+def _committed(group: SourceGroup, asked: Any) -> SourceGroup:
+    """Return a group with its offsets. An open transaction counts as a member."""
+    offsets = {}
+    unstable = set()
+    for row in asked.result().topic_partitions:
+        if row.error and row.error.name() == "UNSTABLE_OFFSET_COMMIT":
+            unstable.add(row.topic)
+        elif row.error:
+            raise kafka.KafkaException(row.error)
+        elif row.offset >= 0:
+            offsets[_ours(row)] = row.offset, row.metadata or ""
+    pending = [("an open transaction", unstable)] if unstable else []
+    return group._replace(offsets=offsets, members=[*group.members, *pending])
 
 
 def _topics_of(member: Any) -> set[str]:

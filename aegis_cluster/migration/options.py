@@ -4,10 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from aegis_cluster.wire.descriptions import TopicSettings
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,24 +12,30 @@ class ImportOptions:
 
     topics: names or patterns such as `orders.*`; none: all topics.
     skip_configs: configs of topics to leave out, because this cluster cannot honor them.
-    compression: of the copies, in topics that name no `compression.type`.
+    compression: of the copies, in topics that name no `compression.type`; None: as in the source.
     bytes_per_s: the largest rate of copying; None: no limit.
     accept_loss: go on if the source has deleted records that were not copied yet.
-    schema_registry: its URL; None: read the source's topic `_schemas`, if it has one.
+    schema_registry: its URL or its topic; None: the source's topic `_schemas`, if it has one.
+    skip_checks: `groups`: go on although the login may not see all groups. `schemas`: go on
+        although records seem to name schemas that are not found.
+    replace_offsets: overwrite the offsets that a group has here in the selected topics.
     acls, quotas: whether to copy those.
     """
 
     topics: tuple[str, ...] = ()
     skip_configs: tuple[str, ...] = ()
-    compression: str = "none"
+    compression: str | None = None
     bytes_per_s: int | None = None
     accept_loss: bool = False
     schema_registry: str | None = None
+    skip_checks: tuple[str, ...] = ()
+    replace_offsets: bool = False
     acls: bool = False
     quotas: bool = False
 
-    def compression_of(self, settings: TopicSettings) -> str:
-        return self.compression if settings.compression == "none" else settings.compression
+    @property
+    def needs_all_groups(self) -> bool:
+        return "groups" not in self.skip_checks
 
     def selects(self, topic: str) -> bool:
         return not self.topics or any(fnmatchcase(topic, pattern) for pattern in self.topics)

@@ -11,19 +11,21 @@ from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import AegisError
 from aegis_cluster.migration.blockers import blockers_of, observe
+from aegis_cluster.migration.options import ImportOptions
 from aegis_cluster.migration.planning import plan_existing
 from aegis_cluster.migration.status import StatusStore, TopicStatus, cutover_key
 from aegis_cluster.migration.target import local_topics
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
-    from aegis_cluster.migration.options import ImportOptions
     from aegis_cluster.migration.source import ImportSource
     from aegis_cluster.wire.descriptions import TopicInfo
 
 SILENT_MS: Final = 30_000
 """An import that has not reported for this time has stopped."""
 OBSERVE_S: Final = 1.0
+_VISIBLE_GROUPS: Final = ImportOptions(skip_checks=("groups",))
+"""The import has checked its login, which may be another than this one."""
 
 
 async def import_status(
@@ -78,9 +80,9 @@ async def _update(
         topics = await source.topics()
         found = [topics[info.name] for info in infos if info.name in topics]
         partitions = [partition for topic in found for partition in topic.all_partitions]
-        before = await observe(source, partitions)
+        before = await observe(source, partitions, _VISIBLE_GROUPS)
         await asyncio.sleep(OBSERVE_S)
-        after = await observe(source, partitions)
+        after = await observe(source, partitions, _VISIBLE_GROUPS)
     except AegisError as error:
         for info in infos:
             statuses[info.name].blockers = [str(error)]

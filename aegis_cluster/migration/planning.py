@@ -104,7 +104,10 @@ def settings_for(
     for name, config in sorted(configs.items()):
         if not _is_copied(name, config):
             continue
-        if name in options.skip_configs:
+        if name in options.skip_configs and name == config_values.BATCH_BYTES:
+            texts[name] = str(min(int(config.value), MESSAGE_BYTES_MAX))
+            plan.remarks.append(f"{topic} gets {name}={texts[name]}.")
+        elif name in options.skip_configs:
             plan.remarks.append(f"{topic} does not get {name}={config.value}.")
         elif why := _why_not_honored(name, config.value):
             plan.obstacles.append(

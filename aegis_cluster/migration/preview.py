@@ -10,7 +10,8 @@ from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.errors import Forbidden, SourceError, SourceUnavailable
 from aegis_cluster.migration.access import copy_access
 from aegis_cluster.migration.batches import batches_of
-from aegis_cluster.migration.copying import plan_topics
+from aegis_cluster.migration.copying import compression_for, plan_topics
+from aegis_cluster.migration.named_schemas import NamedSchemas
 from aegis_cluster.migration.ranges import SourceRange, records_in
 from aegis_cluster.migration.schemas import check_schemas, read_registry
 from aegis_cluster.migration.source import Chunk, OutOfRange
@@ -66,19 +67,24 @@ async def preview(engine: StreamingEngine, source: ImportSource, options: Import
     theirs = await read_registry(engine.session, source, options.schema_registry)
     bounds = await source.bounds([p for plan in plans for p in plan.source.all_partitions])
     samples = await _samples(engine, source, plans, bounds)
-    misplaced, lacking_schemas = [], []
+    misplaced = []
+    named = NamedSchemas()
     for plan, sample in zip(plans, samples, strict=True):
-        result.topics.append(_estimate(plan, bounds, sample, options))
+        codec = await compression_for(source, plan.source.name, plan.settings, options)
+        result.topics.append(_estimate(plan, bounds, sample, codec))
         result.obstacles += plan.obstacles
         result.remarks += plan.remarks
         if _has_other_partitioner(plan, sample):
             misplaced.append(plan.source.name)
-        if theirs is None and _names_schemas(sample):
-            lacking_schemas.append(plan.source.name)
-    result.remarks += _remarks(misplaced, lacking_schemas)
-    names = {plan.source.name for plan in plans}
-    groups = await source.groups()
-    result.groups = [g.name for g in groups if any(topic in names for topic, _ in g.offsets)]
+        named.add(sample.partition.topic, sample.records)
+    result.remarks += _remarks(misplaced)
+    if "schemas" not in options.skip_checks:
+        result.remarks += named.unresolved(theirs)
+    try:
+        groups = await source.groups(bounds, must_be_all=options.needs_all_groups)
+        result.groups = [group.name for group in groups if group.offsets.keys() & bounds]
+    except SourceError as error:
+        result.obstacles.append(str(error))
     if theirs is not None:
         result.schemas = theirs.count_schemas()
         try:
@@ -115,13 +121,11 @@ async def _samples(
     return [SourceRange(partition, ranges[partition], found[partition]) for partition in ranges]
 
 
-def _estimate(
-    plan: TopicPlan, bounds: Bounds, sample: SourceRange, options: ImportOptions
-) -> TopicPreview:
+def _estimate(plan: TopicPlan, bounds: Bounds, sample: SourceRange, codec: str) -> TopicPreview:
     topic = plan.source
     offsets = sum(bounds[partition].length for partition in topic.all_partitions)
     chunk = Chunk(sample.partition, sample.records, sample.offsets.stop)
-    batches = batches_of(chunk, sample.offsets.start, options.compression_of(plan.settings))
+    batches = batches_of(chunk, sample.offsets.start, codec)
     size = sum(map(len, batches)) * offsets * plan.replicas // max(1, len(sample.offsets))
     return TopicPreview(topic.name, plan.state, topic.partitions, plan.replicas, offsets, size)
 
@@ -132,21 +136,11 @@ def _has_other_partitioner(plan: TopicPlan, sample: SourceRange) -> bool:
     return any(partition_for(key, count) != sample.partition.partition for key in keys)
 
 
-def _names_schemas(sample: SourceRange) -> bool:
-    values = [value for _, _, _, value, _ in sample.records if value]
-    return bool(values) and all(value[:3] == bytes(3) for value in values)
-
-
-def _remarks(misplaced: list[str], lacking_schemas: list[str]) -> list[str]:
+def _remarks(misplaced: list[str]) -> list[str]:
     remarks = []
     if misplaced:
         remarks.append(
             f"The producers of {join_names(misplaced)} do not place keys by murmur2, as Java's and"
             " the native client do. If they change to the native client, keys lose their order."
-        )
-    if lacking_schemas:
-        remarks.append(
-            f"The records of {join_names(lacking_schemas)} seem to name schemas. Give"
-            " --schema-registry."
         )
     return remarks

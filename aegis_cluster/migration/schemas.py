@@ -7,16 +7,19 @@ import base64
 import copy
 import json
 import re
+import ssl
 import urllib.error
 import urllib.parse
 import urllib.request
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from http.client import HTTPException
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.text.passwords import without_passwords
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.ids import SCHEMAS_TOPIC, TopicPartition
+from aegis_cluster.migration.foreign_registries import registry_of
+from aegis_cluster.migration.properties import client_settings
 from aegis_cluster.migration.ranges import records_in
 from aegis_cluster.migration.source import OutOfRange
 from aegis_cluster.migration.target import REQUEST_S, local_topics
@@ -24,6 +27,7 @@ from aegis_cluster.schemas import records
 from aegis_cluster.schemas.decisions import RegistryDecision
 from aegis_cluster.schemas.registry import GLOBAL, Registry
 from aegis_cluster.schemas.store import SchemaStore
+from aegis_cluster.wire.topic_rules import is_topic_name
 
 if TYPE_CHECKING:
     from aegis_cluster.client.session import Session
@@ -34,30 +38,30 @@ HTTP_S: Final = 30.0
 _CONTEXT: Final = re.compile(r":\.[^:]*:")
 
 
-async def read_registry(session: Session, source: ImportSource, url: str | None) -> Registry | None:
-    """Read a registry through its URL, or else from its topic. None: there is neither."""
-    if url is not None:
-        stored = await asyncio.to_thread(list, _HttpRegistry(url, source.properties).read())
-        pairs = [(record.key.encode(), (record.value or "").encode()) for record in stored]
-        return _registry_of(pairs)
-    if SCHEMAS_TOPIC not in await source.topics():
-        return None
-    partition = TopicPartition(SCHEMAS_TOPIC, 0)
+async def read_registry(
+    session: Session, source: ImportSource, place: str | None
+) -> Registry | None:
+    """Read a registry through its URL or from its topic. None: no place is given, and the source
+    shows no topic of the usual name."""
+    if place is not None and not is_topic_name(place):
+        stored = await asyncio.to_thread(list, _HttpRegistry(place, source.properties).read())
+        return registry_of(
+            (0, record.key.encode(), (record.value or "").encode()) for record in stored
+        )
+    topic = place or SCHEMAS_TOPIC
+    if topic not in await source.topics():
+        if place is None:
+            return None
+        raise SourceError(
+            f"Kafka has no topic {place}, or hides it. A URL needs http:// or https://."
+        )
+    partition = TopicPartition(topic, 0)
     start, end, _ = (await source.bounds([partition]))[partition]
     try:
         found = await records_in(session.cluster, source, {partition: range(start, end)})
     except OutOfRange:
-        raise SourceUnavailable(f"{SCHEMAS_TOPIC} has changed while it was read.") from None
-    return _registry_of([record[2:4] for record in found[partition]])
-
-
-def _registry_of(pairs: Sequence[tuple[bytes | None, bytes | None]]) -> Registry:
-    registry = Registry()
-    for key, value in pairs:
-        why = registry.apply(key, value)
-        if why and value is not None and b'"SCHEMA"' in (key or b""):
-            raise SourceError(f"Cannot copy the schema {key!r:.200}. {why}")
-    return registry
+        raise SourceUnavailable(f"{topic} has changed while it was read.") from None
+    return registry_of((offset, key, value) for offset, _, key, value, _ in found[partition])
 
 
 def missing_records(theirs: Registry, ours: Registry) -> list[records.Record]:
@@ -124,12 +128,17 @@ class _HttpRegistry:
         login = urllib.parse.unquote(login) or properties.get("basic.auth.user.info", "")
         self._login = f"Basic {base64.b64encode(login.encode()).decode()}" if login else ""
         self._url = parts._replace(netloc=host).geturl().rstrip("/")
+        self._tls = ssl.create_default_context()
+        trusted = client_settings(dict(properties))
+        if trusted.keys() & {"ssl.ca.location", "ssl.ca.pem"} and parts.scheme == "https":
+            self._tls.load_verify_locations(
+                trusted.get("ssl.ca.location"), cadata=trusted.get("ssl.ca.pem")
+            )
 
     def read(self) -> Iterator[records.Record]:
         yield from self._config(GLOBAL, "/config")
-        subjects = self._get("/subjects?deleted=true&subjectPrefix=:*:")
-        if not (isinstance(subjects, list) and all(isinstance(name, str) for name in subjects)):
-            raise SourceError(f"{self._url}/subjects answers no list of names. Is it a registry?")
+        # Redpanda 24 takes the prefix literally, and Confluent's leaves out contexts without it.
+        subjects = sorted({*self._subjects(""), *self._subjects("&subjectPrefix=:*:")})
         contexts = {found[0] for name in subjects if (found := _CONTEXT.match(name))}
         for context in sorted(contexts):
             yield from self._config(context, f"/config/{urllib.parse.quote(context, safe='')}")
@@ -147,6 +156,20 @@ class _HttpRegistry:
                 yield records.version_record(version)
             yield from self._config(subject, f"/config/{urllib.parse.quote(subject, safe='')}")
 
+    def _subjects(self, query: str) -> set[str]:
+        """Ask until no new name comes, since a registry may limit its answers."""
+        names: set[str] = set()
+        while True:
+            offset = f"&offset={len(names)}" if names else ""
+            page = self._get(f"/subjects?deleted=true{query}{offset}")
+            if not (isinstance(page, list) and all(isinstance(name, str) for name in page)):
+                raise SourceError(
+                    f"{self._url}/subjects answers no list of names. Is it a registry?"
+                )
+            if names >= set(page):
+                return names
+            names.update(page)
+
     def _config(self, subject: str, path: str) -> Iterator[records.Record]:
         if config := self._get(path, missing={}):
             yield records.setting_record("CONFIG", subject, config)
@@ -156,7 +179,7 @@ class _HttpRegistry:
         if self._login:
             request.add_unredirected_header("Authorization", self._login)
         try:
-            with urllib.request.urlopen(request, timeout=HTTP_S) as response:
+            with urllib.request.urlopen(request, timeout=HTTP_S, context=self._tls) as response:
                 return json.load(response)
         except urllib.error.HTTPError as error:
             error.close()

@@ -69,11 +69,13 @@ class SourceGroup(NamedTuple):
 
     offsets: each with its client's metadata.
     members: the names of their clients, each with its topics; none while it is rebalancing.
+    is_share: it is a share group, whose offsets are the first that are not acknowledged.
     """
 
     name: str
     offsets: Mapping[TopicPartition, tuple[int, str]]
     members: Sequence[tuple[str, Collection[str]]] = ()
+    is_share: bool = False
 
 
 class Chunk(NamedTuple):
@@ -124,15 +126,21 @@ class ImportSource(Protocol):
         self, partitions: Collection[TopicPartition]
     ) -> dict[TopicPartition, SourceBounds]: ...
 
-    async def groups(self) -> list[SourceGroup]: ...
+    async def compression(self, topic: str) -> str:
+        """Return the codec of a topic's newest records."""
+
+    async def groups(
+        self, partitions: Collection[TopicPartition], *, must_be_all: bool
+    ) -> list[SourceGroup]:
+        """Return the groups, with their offsets in these partitions.
+
+        must_be_all: raise `SourceError` if the login might not see one.
+        """
 
     async def acls(self) -> tuple[list[Rule], list[str]]:
         """Return the ACLs, and a sentence for each that has no equal here."""
 
     async def quotas(self) -> tuple[list[QuotaChange], list[str]]:
         """Return the quotas, and a sentence for each that has no equal here."""
-
-    async def users(self) -> list[str]:
-        """Return the users with SCRAM passwords."""
 
     def reader(self) -> SourceReader: ...

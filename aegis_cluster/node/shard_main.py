@@ -171,11 +171,9 @@ def open_shard(
 def _open_remote_storage(config: NodeConfig) -> Archive | None:
     if config.remote_storage is None:
         return None
-    from aegis_cluster.archives.location import open_archive
+    from aegis_cluster.archives.marked_store import MarkedStore
 
-    archive = open_archive(config.remote_storage, must_exist=True)
-    archive.stop_retries()  # the shard has its own, and reports each failure
-    return archive
+    return MarkedStore(config.remote_storage, config.data)
 
 
 def listeners_of(config: NodeConfig) -> tuple[descriptions.Listener, ...]:

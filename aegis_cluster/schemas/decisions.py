@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from graphlib import TopologicalSorter
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar
 
 from aegis_cluster.basics.text.json_text import read_json
 from aegis_cluster.schemas.comparison import REASONS_MAX
@@ -166,13 +166,21 @@ def _equal(
     text = given.text if given.text in texts else _as_stored(registry, ask, posted).text
     if text in texts:
         return like[texts.index(text)]
+    if not like:
+        return None
+    source = source_of(given, registry)
     # Clients send Protobuf as text or as a descriptor, so its texts say little.
-    if like and (posted.normalize or given.kind == PROTOBUF):
-        source = source_of(given, registry)
-        sources = [source, *(source._replace(text=text) for text in texts)]
-        wanted, *normal = ask([SchemaJob("normal", (each,)) for each in sources])
-        if wanted.result() and wanted in normal:
-            return like[normal.index(wanted)]
+    about: Literal["normal", "text"] = (
+        "normal" if posted.normalize or given.kind == PROTOBUF else "text"
+    )
+    # An imported schema has its old registry's spelling, which in Karapace has sorted keys.
+    jobs = [SchemaJob(about, (source._replace(text=text),)) for text in texts]
+    wanted, normal, *stored = ask(
+        [SchemaJob(about, (source,)), SchemaJob("normal", (source,)), *jobs]
+    )
+    for version, answer in zip(like, stored, strict=True):
+        if wanted.result() and answer in (wanted, normal):
+            return version
     return None
 
 

@@ -113,6 +113,12 @@ class Registry:
         schemas = {user.schema for user in chosen}
         return [user for user in users if {user.schema} == schemas]
 
+    def has_had(self, schema_id: int) -> bool:
+        """Whether an id has a meaning, or had one that was removed for good."""
+        return schema_id in self._users or any(
+            (context, schema_id) in self._erased for context in self._contexts_with_erased
+        )
+
     def id_of(self, schema: Schema) -> int | None:
         return self._ids.get(schema)
 
@@ -186,10 +192,7 @@ class Registry:
 
     def may_be_forgotten(self, schema_id: int) -> bool:
         """Whether an id may have had a meaning that is not known any more."""
-        is_known = schema_id in self._users or any(
-            (context, schema_id) in self._erased for context in self._contexts_with_erased
-        )
-        return schema_id <= self.forgotten and not is_known
+        return schema_id <= self.forgotten and not self.has_had(schema_id)
 
     def _closes_a_circle(self, new: Version) -> bool:
         needing = {(new.subject, new.number)}

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 class Store(BaseHTTPRequestHandler):
     def do_GET(self):
         self.server.agents.append(self.headers["User-Agent"])
-        self.send_error(404)
+        self.send_error(404, explain="NoSuchKey")
 
     def handle(self):
         if not isinstance(self.connection, ssl.SSLSocket):

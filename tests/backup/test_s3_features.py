@@ -55,10 +55,14 @@ def s3(monkeypatch):
 
         def do_GET(self):
             state.logins.append(self.headers["Authorization"])
+            if state.proxy:
+                return self.answer(*state.proxy)
             url = urlsplit(self.path)
             name = url.path.removeprefix("/bucket/")
             if url.query:
                 return self.page(dict(parse_qsl(url.query)))
+            if name not in state.objects:
+                return self.answer(404, b"<Error><Code>NoSuchKey</Code></Error>")
             state.reads.append(name)
             if name in state.cold:
                 return self.answer(403, b"<Error><Code>InvalidObjectState</Code></Error>")
@@ -72,7 +76,7 @@ def s3(monkeypatch):
 
         log_message = Mock()
 
-    state.calm_from = 0
+    state.calm_from, state.proxy = 0, None
     monkeypatch.setattr(object_store, "RETRIES", Backoff(0, 0))
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
@@ -89,6 +93,33 @@ def test_a_throttled_listing_resumes_if_the_store_lists_in_order(s3, is_sorted, 
     s3.objects, s3.calm_from = dict.fromkeys(names, (1, b"")), 21
     assert [entry.name for entry in open_archive("s3://bucket").entries("chunks")] == names
     assert s3.pages == pages
+
+
+@pytest.mark.parametrize(
+    ("proxy", "call"),
+    [
+        ((404, b"404 page not found"), lambda archive: archive.read("chunks/1")),
+        ((404, b"404 page not found"), lambda archive: archive.read_range("chunks/1", 0, 1)),
+        ((200, b"<html>Back soon</html>"), lambda archive: list(archive.entries("chunks"))),
+        ((200, b"<html>Back soon</html>"), lambda archive: archive.folders("chunks")),
+    ],
+)
+def test_only_the_store_itself_can_say_that_something_is_missing(s3, proxy, call):
+    archive = open_archive("s3://bucket")
+    archive.stop_retries()
+    assert not call(archive)
+    s3.proxy = proxy
+    with pytest.raises(StorageFailed, match="another server answers"):
+        call(archive)
+
+
+def test_a_key_may_end_with_a_line_break_and_a_panic_is_an_outage(s3, monkeypatch):
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "OFSHOP\n")
+    assert open_archive("s3://bucket").read("none") is None
+    assert "=OFSHOP/" in s3.logins[-1]
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "OF\nSHOP")
+    with pytest.raises(StorageFailed, match="its client has failed"):
+        open_archive("s3://bucket").read("none")
 
 
 def test_chunks_in_cold_storage_are_written_again(s3):

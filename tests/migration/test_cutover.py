@@ -1,6 +1,9 @@
 """A cutover opens topics only if both sides agree, and groups continue where they were."""
 
 import asyncio
+import re
+from contextlib import nullcontext
+from dataclasses import replace
 
 import pytest
 
@@ -11,10 +14,16 @@ from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.topic import TopicRestore
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.message import now_ms
+from aegis_cluster.client.topics import TopicConfig
 from aegis_cluster.errors import AegisError, InvalidTopic, SourceError
+from aegis_cluster.ids import TopicPartition
 from aegis_cluster.migration.cutover import Cutover
+from aegis_cluster.migration.source import SourceGroup
+from aegis_cluster.schemas.model import Schema, Version
+from aegis_cluster.schemas.records import version_record
 from aegis_cluster.stream import Count, StreamProcessor
 from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
+from aegis_cluster.wire.descriptions import settings_with
 from chaos.restore.shop import records
 from tests.migration.rig import moving
 
@@ -143,6 +152,93 @@ async def test_offsets_that_a_group_has_here_are_not_overwritten(move):
     move.commit(3)
     with pytest.raises(SourceError, match="Group billing is at offset 10 of orders/0 here"):
         await move.cut_over()
+    await move.cut_over(replace_offsets=True)
+    assert await read_by(move.engine, "billing") == [*range(3, 10)]
+
+
+@moving
+async def test_replaced_offsets_are_only_those_of_the_topics_that_move(move):
+    move.kafka.create("refunds", 2)
+    for partition in (0, 1):
+        move.write(5, "refunds", partition)
+    move.commit(4)
+    await move.copy()
+    await move.cut_over(topics=("orders",))
+    async with move.engine.subscribe("refunds", group="billing") as trial:
+        while await trial.poll(timeout=5):
+            pass
+    move.commit(2, topic="refunds")
+    await move.cut_over(topics=("refunds",), replace_offsets=True)
+    positions = await move.engine.group("billing").positions()
+    assert positions == {("orders", 0): 4, ("refunds", 0): 2, ("refunds", 1): 0}
+
+
+@moving
+async def test_an_offset_beyond_the_end_skips_nothing(move):
+    move.commit(50)
+    await move.cut_over()
+    await move.engine.publish_many("orders", list(range(60)))
+    assert await read_by(move.engine, "billing") == [*range(10, 70)]
+
+
+@moving
+async def test_a_share_group_keeps_its_start(move):
+    offsets = {TopicPartition("orders", 0): (7, "")}
+    move.kafka.known_groups["senders"] = SourceGroup("senders", offsets, is_share=True)
+    assert (await move.cut_over()).groups == ["senders"]
+    async with move.engine.persistent_subscription("orders", "senders") as queue:
+        assert [message.offset for message in await queue.poll(timeout=5)] == [7, 8, 9]
+
+
+@pytest.mark.parametrize("codec", ["none", "gzip"])
+@moving
+async def test_a_limit_of_size_removes_nothing_that_kafka_keeps(move, codec):
+    move.kafka.create("orders", 2, {"retention.bytes": str(2**20)})
+    move.kafka.codec = codec
+    for _ in range(300):
+        move.kafka.log("orders", 1).append(None, bytes(10_000), now_ms())
+    if codec == "none":
+        with pytest.raises(SourceError, match="would remove records") as refused:
+            await move.cut_over()
+        limit = re.search(r"--retention-bytes (\w+)", str(refused.value))[1]
+        await move.engine.alter_topic("orders", retention_bytes=limit)
+    await move.cut_over()
+    await asyncio.sleep(120)
+    assert (await move.engine.offsets("orders"))[1].log_start == 0
+
+
+@pytest.mark.parametrize("part", [0, 1], ids=["key", "value"])
+@moving
+async def test_each_schema_that_records_name_has_to_resolve(move, part):
+    for schema_id in (41, 42):
+        framed = b"\0" + schema_id.to_bytes(4) + b"data"
+        move.kafka.log("orders").append(*[framed, b"plain"][:: 1 - 2 * part], now_ms())
+    with pytest.raises(SourceError, match="schema ID 41, which is in no registry"):
+        await move.cut_over()
+    move.kafka.create("schemas.shop", 1)
+    for schema_id, refusal in ((41, "schema ID 42, which the registry lacks"), (42, None)):
+        record = version_record(Version(f"s{schema_id}", 1, schema_id, Schema('"long"', "AVRO")))
+        move.kafka.log("schemas.shop").append(record.key.encode(), record.value.encode(), now_ms())
+        with pytest.raises(SourceError, match=refusal) if refusal else nullcontext():
+            await move.cut_over(topics=("orders",), schema_registry="schemas.shop")
+
+
+@pytest.mark.parametrize("numbers", [range(50), range(2**40, 2**40 + 2**36, 2**25)], ids=str)
+@moving
+async def test_binary_numbers_name_no_schemas(move, numbers):
+    for number in numbers:
+        move.kafka.log("orders").append(None, number.to_bytes(8), now_ms())
+    assert (await move.cut_over()).opened == ["orders"]
+
+
+@moving
+async def test_ending_tiering_keeps_the_messages_whatever_kafka_was_told(move):
+    move.kafka.create("orders", 1, {"remote.log.delete.on.disable": "true"})
+    await move.cut_over()
+    before = replace(move.engine.cluster.metadata.topic("orders").settings, was_tiered=True)
+    assert before.drops_remote_records
+    changes = TopicConfig(remote_storage="off").changed_settings()
+    assert not settings_with(before, changes).drops_remote_records
 
 
 @moving

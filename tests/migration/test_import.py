@@ -152,7 +152,7 @@ async def test_an_import_stops_if_its_source(move, change, sentence):
     assert await move.offsets() == list(range(10))
 
 
-@pytest.mark.parametrize("change", [trims_unread_records, truncates, recreates, deletes])
+@pytest.mark.parametrize("change", [trims_unread_records, truncates, recreates])
 @moving
 async def test_a_running_import_stops_too(move, change):
     async with background_tasks(KafkaImport(move.kafka).copy(move.engine)) as (running,):
@@ -161,6 +161,24 @@ async def test_a_running_import_stops_too(move, change):
         with pytest.raises(SourceError):
             await asyncio.wait_for(running, 60)
     assert await move.offsets() == list(range(10))
+
+
+@moving
+async def test_a_running_import_goes_on_beside_a_deleted_and_an_unusable_topic(move):
+    move.kafka.create("refunds", 1)
+    importer = KafkaImport(move.kafka)
+    async with background_tasks(importer.copy(move.engine)) as (running,):
+        await asyncio.sleep(3)
+        move.kafka.delete("refunds")
+        move.kafka.create("plans", 1, {"max.message.bytes": str(10**9)})
+        await asyncio.sleep(30)
+        move.write(2)
+        await asyncio.sleep(30)
+        assert not running.done()
+    assert await move.offsets() == list(range(12))
+    said = " ".join(importer.progress.remarks)
+    assert "no topic refunds any more" in said
+    assert "plans has max.message.bytes" in said
 
 
 @moving

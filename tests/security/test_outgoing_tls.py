@@ -81,11 +81,11 @@ def files():
 
 class Empty(BaseHTTPRequestHandler):
     def do_GET(self):
-        self.send_error(404)
+        self.send_error(404, explain="NoSuchKey")
 
     def do_POST(self):
         self.rfile.read(int(self.headers["Content-Length"]))
-        self.send_error(404)
+        self.send_error(404, explain="NoSuchKey")
 
     def log_message(self, *_):
         pass
@@ -264,7 +264,7 @@ def test_the_table_has_every_module_that_opens_such_a_connection():
         "cdc/mysql/connection.py",
         "databases/postgres.py",
         "migration/kafka_source.py",
-        "migration/quotas.py",
+        "migration/raw_requests.py",
         "migration/schemas.py",
         "schemas/registering.py",
     }

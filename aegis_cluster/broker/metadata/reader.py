@@ -67,7 +67,9 @@ class MetadataReader:
             self.env.call(key, request, self._answered, wait_ms=FETCH_TIMEOUT_MS)
 
     def _next_node(self) -> PeerKey | None:
-        keys = [key for key in self.env.links.connected_peers() if key.shard == 0]
+        # A node with a new disk may have a link to itself, which would answer within this call.
+        peers = self.env.links.connected_peers()
+        keys = [key for key in peers if key.shard == 0 and key != self.env.own_peer_key]
         return keys[self._candidate % len(keys)] if keys else None
 
     def _answered(self, reply: Reply | AegisError) -> None:

@@ -9,8 +9,9 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from aegis_cluster.broker.replica.expiry import bytes_from
 from aegis_cluster.broker.replica.import_end import import_end_payload
-from aegis_cluster.errors import InvalidBatch, InvalidTopic
+from aegis_cluster.errors import Corruption, InvalidBatch, InvalidTopic
 from aegis_cluster.ids import RecordOffset
 from aegis_cluster.wire.batch import check_client_batch
 from aegis_cluster.wire.messages.records import ImportBatches, ImportedTo
@@ -62,7 +63,13 @@ def import_batches(
     partition.step()
 
     def committed() -> None:
-        exchange.reply(ImportedTo(log_start=partition.log_start_offset, end=end))
+        start = partition.log_start_offset
+        try:
+            size = 0 if batches else bytes_from(partition, start)
+        except Corruption as error:
+            exchange.refuse(partition.integrity.unreadable(error))
+        else:
+            exchange.reply(ImportedTo(log_start=start, end=end, size=size))
 
     partition.on_commit(partition.log.last_index, committed, exchange.refuse)
 

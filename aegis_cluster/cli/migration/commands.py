@@ -60,7 +60,7 @@ _SOURCE_OPTIONS: Final = (
     _topics_option,
     click.option(
         "--schema-registry",
-        metavar="URL",
+        metavar="URL|TOPIC",
         help="Copy the schemas from here.  [default: from Kafka's topic _schemas]",
     ),
     click.option("--acls", is_flag=True, help="Also copy the ACLs."),
@@ -75,8 +75,7 @@ _SOURCE_OPTIONS: Final = (
     click.option(
         "--compression",
         type=click.Choice(list(CODEC_OF_NAME)),
-        default="none",
-        help="For the copies in topics that name no compression.type.",
+        help="For the copies in topics that name no compression.type.  [default: as in Kafka]",
     ),
     click.option(
         "--skip-config",
@@ -85,6 +84,13 @@ _SOURCE_OPTIONS: Final = (
         multiple=True,
         callback=_names,
         help="Create topics without this config, which cannot be honored here.",
+    ),
+    click.option(
+        "--skip-check",
+        "skip_checks",
+        type=click.Choice(["groups", "schemas"]),
+        multiple=True,
+        help="Go on although the login may not see all groups, or records name unknown schemas.",
     ),
     click.option(
         "--accept-loss",
@@ -99,7 +105,9 @@ def _source_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(command)
     def collecting(*, address: str, config: Path | None, **given: Any) -> Any:
-        options = ImportOptions(**{name: given.pop(name) for name in asdict(ImportOptions())})
+        options = ImportOptions(
+            **{name: given.pop(name) for name in given.keys() & asdict(ImportOptions())}
+        )
         return command(
             open_source=functools.partial(_source, address, config), options=options, **given
         )
@@ -185,6 +193,11 @@ async def status(
     default="6s",
     callback=duration,
     help="For how long nobody must write or commit in Kafka.  [default: 6s]",
+)
+@click.option(
+    "--replace-offsets",
+    is_flag=True,
+    help="Overwrite the offsets that a group has got here in these topics, as by a trial.",
 )
 @click.option(
     "--compare-last",

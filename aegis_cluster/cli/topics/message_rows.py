@@ -71,6 +71,7 @@ class MessageRows:
         self._deadline = partial(engine.deadline, None)
         self._name = target.name
         self._count = len(target.partitions)
+        self._earlier_counts = {len(boundary) for boundary in target.growth.boundaries}
         self._remark = remark
         self._repartition = repartition
         self._is_delayed = is_delayed
@@ -121,6 +122,8 @@ class MessageRows:
             return partition % self._count if key is None else None
         if self._count == 1 or (key is not None and partition == partition_for(key, self._count)):
             return partition
+        if key is not None and partition in (partition_for(key, n) for n in self._earlier_counts):
+            return None  # it is from before a growth, which has moved its key
         if self._is_delayed:
             self._remark([DELAYED], row.line)
         if self._is_delayed or key is None or new.offset is None:

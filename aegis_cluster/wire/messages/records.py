@@ -436,8 +436,11 @@ class RestoreBatches(Request[RestoredTo]):
 
 
 class ImportedTo(Message):
+    """size: the bytes of the records, if the request had none; release 0.7 does not tell."""
+
     log_start: Number
     end: Number
+    size: Number = 0
 
 
 class ImportBatches(Request[ImportedTo]):

@@ -1,0 +1,63 @@
+"""The histories that Confluent's registry, Karapace and Redpanda leave in their topics."""
+
+import json
+
+import pytest
+
+from aegis_cluster.migration.foreign_registries import registry_of
+from aegis_cluster.migration.schemas import missing_records
+from aegis_cluster.schemas.registry import Registry
+
+
+def schema(subject, schema_id, text='"long"', *, seq=None, **more):
+    key = {"keytype": "SCHEMA", "subject": subject, "version": 1, "seq": seq}
+    return key, {"subject": subject, "version": 1, "id": schema_id, "schema": text, **more}
+
+
+def deletion(subject, **value):
+    return {"keytype": "DELETE_SUBJECT", "subject": subject}, {"subject": subject, **value}
+
+
+def read(*records):
+    def encoded(value):
+        return json.dumps(value).encode() if value else value
+
+    return registry_of((n, *map(encoded, record)) for n, record in enumerate(records))
+
+
+TRIAL = schema("a", 1, '"int"')
+
+
+@pytest.mark.parametrize(
+    "history",
+    [
+        pytest.param([TRIAL, deletion("a", version=1), (TRIAL[0], None)], id="Confluent"),
+        pytest.param([TRIAL, deletion("a", version=1), (TRIAL[0], b"")], id="Karapace"),
+        pytest.param([TRIAL, deletion("a"), (TRIAL[0], None)], id="Redpanda"),
+        pytest.param([TRIAL, (TRIAL[0], None)], id="compacted"),
+    ],
+)
+def test_a_subject_that_was_removed_may_get_another_schema(history):
+    registry = read(*history, schema("a", 2))
+    assert registry.version("a", 1).id == 2
+    assert registry.has_had(1)
+
+
+def test_redpandas_deletion_names_no_version():
+    assert read(TRIAL, deletion("a")).subjects() == []
+
+
+def test_the_loser_of_a_race_is_left_out():
+    registry = read(schema("a", 1, seq=0), schema("b", 1, '"int"', seq=0), schema("b", 2, seq=2))
+    assert [registry.version(subject, 1).id for subject in "ab"] == [1, 2]
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_a_plain_reference_is_to_the_own_context_in_any_order(step):
+    reference = {"name": "P", "subject": "product", "version": 1}
+    records = [schema(":.eu:product", 1), schema(":.eu:order", 2, '"P"', references=[reference])]
+    theirs, ours = read(*records[::step]), Registry()
+    assert theirs.version(":.eu:order", 1).schema.references[0].subject == ":.eu:product"
+    for record in missing_records(theirs, ours):
+        assert ours.apply(record.key.encode(), record.value.encode()) is None
+    assert missing_records(theirs, ours) == []
