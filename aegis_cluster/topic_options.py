@@ -93,6 +93,8 @@ class TopicConfig(Options):
         the next two is given).
     local_retention: the time for which they then also stay on the nodes (`"unlimited"`).
     local_retention_bytes: the largest size of each partition on a node (`"unlimited"`).
+    partitioner: the hash by which our producers place keys: (`"murmur2"`) as Java's clients do,
+        `"crc32"` as librdkafka's do, or `"fnv1a"` as Sarama does. An import finds it.
     """
 
     partitions: int | None = declare(
@@ -204,6 +206,16 @@ class TopicConfig(Options):
             may_be_unlimited=True,
         )
     )
+    partitioner: str | None = declare(
+        TopicOption(
+            Unit.WORD,
+            "Partitioner",
+            "How producers place keys",
+            "murmur2",
+            setting="partitioner",
+            choices=("murmur2", "crc32", "fnv1a"),
+        )
+    )
 
     def settings(self, defaults: StreamingConfig | None = None) -> TopicSettings:
         """The options as numbers, in bytes and milliseconds."""
@@ -255,6 +267,8 @@ def settings_in_words(settings: TopicSettings) -> dict[str, str]:
         words[name.replace("_", "-")] = declared.text(getattr(settings, declared.setting))
     if settings.is_importing:
         words["import"] = "not cut over"
+    if settings.partitioner == OPTIONS["partitioner"].default:
+        del words["partitioner"]
     if not settings.compacts:
         del words["tombstone-retention"]
     if not settings.is_tiered:
@@ -279,6 +293,7 @@ class TopicChanges(TypedDict, total=False):
     remote_storage: Literal["on", "off"] | None
     local_retention: Seconds | None
     local_retention_bytes: Size | None
+    partitioner: Literal["murmur2", "crc32", "fnv1a"] | None
 
 
 class TopicOptions(TopicChanges, total=False):

@@ -135,6 +135,9 @@ SEALED_TASK_IDS: Final = FormatFeature(
 DECLARED_TOPICS: Final = FormatFeature(
     "the metadata", "the options that a program has declared for a topic", 8
 )
+PARTITIONERS: Final = FormatFeature(
+    "the metadata and delayed messages", "another partitioner of a topic than murmur2", 8
+)
 COMMIT_NOTES: Final = FormatFeature("requests", "the note in a commit of a group's offsets", 8)
 GATEWAY_NOTES: Final = FormatFeature(
     "`__cluster` and its snapshots", "the sessions and recent forms of the dashboard", 8

@@ -54,6 +54,7 @@ from aegis_cluster.wire.descriptions import (
     TopicSettings,
     settings_with,
 )
+from aegis_cluster.wire.partitioner import MURMUR2
 from aegis_cluster.wire.topic_rules import (
     PLAIN,
     check_counts,
@@ -122,7 +123,7 @@ def create_topic(
     """
     check_topic_name(name)
     check_settings(name, settings)
-    _check_declared(settings, table.release)
+    _check_release(settings, table.release)
     if settings.is_tiered:
         _check_tiering(name, role_of(name, token, settings), has_remote_storage=has_remote_storage)
     settings = replace(settings, was_tiered=settings.is_tiered)
@@ -193,7 +194,7 @@ def alter_topic(
     if settings.is_importing and not info.settings.is_importing:
         raise InvalidTopic(f"Cannot import into topic {name!r}, which exists already.")
     check_settings(name, settings)
-    _check_declared(settings, table.release)
+    _check_release(settings, table.release)
     if settings.is_tiered and not info.settings.is_tiered:
         _check_tiering(name, info.role, has_remote_storage=has_remote_storage)
     have = len(info.partitions)
@@ -261,9 +262,13 @@ def _check_tiering(name: str, role: Role, *, has_remote_storage: bool) -> None:
         raise no_remote_storage_error(name)
 
 
-def _check_declared(settings: TopicSettings, release: int) -> None:
+def _check_release(settings: TopicSettings, release: int) -> None:
     if settings.declared and not versions.supports_feature(versions.DECLARED_TOPICS, release):
         raise versions.not_finalized("The declared options of topics", release)
+    if settings.partitioner != MURMUR2 and not versions.supports_feature(
+        versions.PARTITIONERS, release
+    ):
+        raise versions.not_finalized("Other partitioners than murmur2", release)
 
 
 def _user_topic(table: MetadataTable, name: str) -> TopicInfo:

@@ -30,6 +30,7 @@ from aegis_cluster.migration.status import StatusStore, TopicStatus, cutover_key
 from aegis_cluster.migration.target import REQUEST_S
 from aegis_cluster.schemas.registry import Registry
 from aegis_cluster.wire.descriptions import UNTIERED
+from aegis_cluster.wire.partitioner import MURMUR2, partitioner_of
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -42,6 +43,9 @@ if TYPE_CHECKING:
 
 QUIET_S: Final = 6.0
 """Longer than the usual interval between a consumer's commits."""
+_OUR_CHOICE: Final = (*UNTIERED, "partitioner")
+SAMPLED_KEYS: Final = 100
+"""The partitioner is found from so many of each partition's newest records."""
 
 
 @dataclass(slots=True)
@@ -84,6 +88,7 @@ class Cutover:
         self._on_compared = on_compared
         self._store = StatusStore(engine)
         self._result = CutoverResult()
+        self._newest_keys: dict[TopicPartition, list[bytes]] = {}
 
     async def run(self) -> CutoverResult:
         """Open the topics. Raises `SourceError`, which names each thing that blocks it."""
@@ -160,6 +165,8 @@ class Cutover:
 
         def count(part: SourceRange) -> None:
             named.add(part.partition.topic, part.records)
+            if keys := [key for _, _, key, _, _ in part.records[-SAMPLED_KEYS:] if key]:
+                self._newest_keys[part.partition] = keys
             self._result.compared_offsets += len(part.offsets)
             self._on_compared(self._result.compared_offsets, total)
 
@@ -205,7 +212,7 @@ class Cutover:
                 blockers += await self._size_blockers(name, here.retention_bytes, copies)
             theirs = asdict(in_kafka)
             ours = asdict(here) | {"is_importing": False}
-            compared = (key for key in theirs if key not in UNTIERED)  # this cluster's choice
+            compared = (key for key in theirs if key not in _OUR_CHOICE)
             if differing := [key for key in compared if theirs[key] != ours[key]]:
                 self._result.remarks.append(
                     f"{name} keeps its settings, although Kafka has others by now:"
@@ -241,6 +248,15 @@ class Cutover:
             blockers += await group.blockers(statuses, replaces=self._options.replace_offsets)
         _refuse(blockers)
 
+    def _partitioner_of(self, topic: str) -> str:
+        """Return the one by which our producers keep each key in its partition."""
+        info = self._cluster.metadata.topic(topic)
+        if info.settings.partitioner != MURMUR2:  # somebody has given it
+            return info.settings.partitioner
+        of_topic = ((at, keys) for (name, at), keys in self._newest_keys.items() if name == topic)
+        placed = ((key, at) for at, keys in of_topic for key in keys)
+        return partitioner_of(placed, len(info.partitions))
+
     async def _note_groups(
         self, copies: Mapping[TopicPartition, CopiedPartition], groups: list[GroupMove]
     ) -> None:
@@ -271,7 +287,7 @@ class Cutover:
                 name,
                 partitions=None,
                 replicas=None,
-                changes={"is_importing": False},
+                changes={"is_importing": False, "partitioner": self._partitioner_of(name)},
                 deadline=deadline,
             )
             self._result.opened.append(name)

@@ -16,8 +16,6 @@ from aegis_cluster.migration.ranges import SourceRange, records_in
 from aegis_cluster.migration.schemas import check_schemas, read_registry
 from aegis_cluster.migration.source import Chunk, OutOfRange
 from aegis_cluster.migration.target import REQUEST_S
-from aegis_cluster.monitoring.explain.findings import join_names
-from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -67,17 +65,13 @@ async def preview(engine: StreamingEngine, source: ImportSource, options: Import
     theirs = await read_registry(engine.session, source, options.schema_registry)
     bounds = await source.bounds([p for plan in plans for p in plan.source.all_partitions])
     samples = await _samples(engine, source, plans, bounds)
-    misplaced = []
     named = NamedSchemas()
     for plan, sample in zip(plans, samples, strict=True):
         codec = await compression_for(source, plan.source.name, plan.settings, options)
         result.topics.append(_estimate(plan, bounds, sample, codec))
         result.obstacles += plan.obstacles
         result.remarks += plan.remarks
-        if _has_other_partitioner(plan, sample):
-            misplaced.append(plan.source.name)
         named.add(sample.partition.topic, sample.records)
-    result.remarks += _remarks(misplaced)
     if "schemas" not in options.skip_checks:
         result.remarks += named.unresolved(theirs)
     try:
@@ -128,19 +122,3 @@ def _estimate(plan: TopicPlan, bounds: Bounds, sample: SourceRange, codec: str) 
     batches = batches_of(chunk, sample.offsets.start, codec)
     size = sum(map(len, batches)) * offsets * plan.replicas // max(1, len(sample.offsets))
     return TopicPreview(topic.name, plan.state, topic.partitions, plan.replicas, offsets, size)
-
-
-def _has_other_partitioner(plan: TopicPlan, sample: SourceRange) -> bool:
-    keys = [key for _, _, key, _, _ in sample.records if key]
-    count = plan.source.partitions
-    return any(partition_for(key, count) != sample.partition.partition for key in keys)
-
-
-def _remarks(misplaced: list[str]) -> list[str]:
-    remarks = []
-    if misplaced:
-        remarks.append(
-            f"The producers of {join_names(misplaced)} do not place keys by murmur2, as Java's and"
-            " the native client do. If they change to the native client, keys lose their order."
-        )
-    return remarks

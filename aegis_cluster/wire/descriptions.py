@@ -16,6 +16,7 @@ from aegis_cluster.errors import PeerViolation
 from aegis_cluster.ids import LogId, Member, NodeId, ShardId
 from aegis_cluster.limits import MESSAGE_BYTES_DEFAULT, TOMBSTONE_RETENTION_MS_DEFAULT
 from aegis_cluster.wire.growth import NOT_GROWN, Growth
+from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.protocol import NUMBER_MAX, Number, convert
 
 T = TypeVar("T")
@@ -98,6 +99,8 @@ class TopicSettings:
     """Whether remote storage has ever been on, so that it may have records."""
     declared: Text = ""
     """The options that a program has last given to `create_topic`. Only clients read it."""
+    partitioner: Text = "murmur2"
+    """How writers place keys; see `wire.partitioner`."""
 
     @property
     def is_tiered(self) -> bool:
@@ -194,6 +197,10 @@ class TopicInfo:
     def identity(self) -> LogId:
         """The first log, which distinguishes this topic from earlier and later ones of its name."""
         return self.partitions[0].log_id
+
+    def partition_for(self, key: bytes, partitions: int = 0) -> int:
+        """Return the partition of a key, now or among an earlier number of partitions."""
+        return partition_for(key, partitions or len(self.partitions), self.settings.partitioner)
 
     def leader_epoch(self, term: int) -> int:
         """Return a partition's term as Kafka clients see it, in 31 bits."""

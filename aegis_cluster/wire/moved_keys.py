@@ -1,21 +1,9 @@
 """Finds the keys of a grown topic that may have older records in another partition."""
 
-import zlib
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from aegis_cluster.wire.growth import Growth
-from aegis_cluster.wire.partitioner import key_hash
-
-
-def _fnv1a(key: bytes) -> int:
-    value = 0x811C9DC5
-    for byte in key:
-        value = (value ^ byte) * 0x01000193 & 0xFFFFFFFF
-    return 2**32 - value if value >= 2**31 else value
-
-
-_HASHES: Final = (key_hash, zlib.crc32, _fnv1a)
-"""The default partitioners: ours and Java's, librdkafka's, and Sarama's."""
+from aegis_cluster.wire.partitioner import PARTITIONERS
 
 
 class MovedKeys(NamedTuple):
@@ -37,5 +25,6 @@ class MovedKeys(NamedTuple):
         if not earlier:
             return False
         count = len(boundaries[generation]) if generation < len(boundaries) else self.partitions
-        hashes = [value for hashed in _HASHES if (value := hashed(key)) % count == self.partition]
+        values = (hashed(key) for hashed in PARTITIONERS.values())
+        hashes = [value for value in values if value % count == self.partition]
         return not hashes or any(value % n != self.partition for value in hashes for n in earlier)

@@ -18,6 +18,7 @@ from aegis_cluster.limits import (
 )
 from aegis_cluster.topic_options import STORED_OPTIONS
 from aegis_cluster.wire.descriptions import EVENT_STORE
+from aegis_cluster.wire.partitioner import MURMUR2
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicSettings
@@ -88,6 +89,10 @@ def check_settings(name: str, settings: TopicSettings) -> None:
         raise InvalidTopic(
             f"Topic {name!r} is of kind {settings.kind!r}, which needs all of its records: it"
             " cannot be compacted."
+        )
+    if settings.partitioner != MURMUR2 and settings.kind != PLAIN:
+        raise InvalidTopic(
+            f"Topic {name!r} is of kind {settings.kind!r}, which places its own keys."
         )
     if settings.is_tiered or settings.was_tiered:
         _check_tiering(name, settings)

@@ -24,6 +24,7 @@ from aegis_cluster.schemas.records import version_record
 from aegis_cluster.stream import Count, StreamProcessor
 from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from aegis_cluster.wire.descriptions import settings_with
+from aegis_cluster.wire.partitioner import PARTITIONERS
 from chaos.restore.shop import records
 from tests.migration.rig import moving
 
@@ -328,3 +329,20 @@ async def test_a_copy_that_would_keep_less_than_kafka_stays_closed(move):
         await move.cut_over()
     await move.engine.alter_topic("plans", retention="unlimited")
     assert (await move.cut_over()).opened == ["orders", "plans"]
+
+
+@pytest.mark.parametrize("partitioner", PARTITIONERS)
+@moving
+async def test_native_producers_keep_each_key_where_kafkas_have_put_it(move, partitioner):
+    move.kafka.create("orders", 4, COMPACT)
+    keys = [f"item-{number}" for number in range(40)]
+    for key in map(str.encode, keys):
+        move.kafka.log("orders", PARTITIONERS[partitioner](key) % 4).append(key, b"old", now_ms())
+    await move.cut_over()
+    await move.engine.publish_many("orders", [b"new"] * 40, keys)
+    await move.engine.publish("orders", b"alone", key=keys[1])
+    await move.engine.publish("orders", b"later", key=keys[2], delay="1s")
+    await asyncio.sleep(10)
+    stored = await move.engine.history("orders", 100)
+    assert len(stored) == 82
+    assert len({(message.key, message.partition) for message in stored}) == 40

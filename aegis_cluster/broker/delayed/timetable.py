@@ -56,7 +56,7 @@ from aegis_cluster.wire.frame import (
 from aegis_cluster.wire.layout import CONTROL_BIT, batch_header
 from aegis_cluster.wire.markers import decode_marker
 from aegis_cluster.wire.messages.delayed import SCHEDULE
-from aegis_cluster.wire.partitioner import partition_for
+from aegis_cluster.wire.partitioner import PARTITIONERS
 
 if TYPE_CHECKING:
     import sqlite3
@@ -73,7 +73,6 @@ CHUNK_BYTES: Final = 128 * KIB
 ENTRY_BYTES: Final = 64
 """About what a `CopyForward` takes in the log beside its `Schedule` and the name of its topic."""
 FORGOTTEN_AT_ONCE: Final = 2_000
-SPREAD: Final = 2**31
 STAGED_SPREAD: Final = -1
 """Marks a task of a transaction, which goes to no partition; see `staged`."""
 
@@ -281,7 +280,9 @@ class Timetable:
             assert value is not None
             schedule = SCHEDULE.decode(value)
             due, doubted, least = clock.due_of(schedule, moment)
-            spread = offset if schedule.key is None else partition_for(schedule.key, SPREAD)
+            spread = (
+                offset if schedule.key is None else PARTITIONERS[schedule.partitioner](schedule.key)
+            )
             entry = TimetableEntry(
                 offset, header.time_ms, target, note.topic, due, spread, state, value
             )

@@ -28,7 +28,6 @@ from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.read.scan import records_at
 from aegis_cluster.errors import Forbidden, MessageTooLarge, Misuse, UnsupportedPayload
 from aegis_cluster.schemas.payloads import Payloads
-from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -72,6 +71,7 @@ class MessageRows:
         self._name = target.name
         self._count = len(target.partitions)
         self._earlier_counts = {len(boundary) for boundary in target.growth.boundaries}
+        self._partition_for = target.partition_for
         self._remark = remark
         self._repartition = repartition
         self._is_delayed = is_delayed
@@ -120,9 +120,11 @@ class MessageRows:
                 raise Misuse(f"{self._name} has the partitions 0 to {self._count - 1}.")
             self._remark([NO_PARTITION], row.line)
             return partition % self._count if key is None else None
-        if self._count == 1 or (key is not None and partition == partition_for(key, self._count)):
+        if self._count == 1 or (key is not None and partition == self._partition_for(key)):
             return partition
-        if key is not None and partition in (partition_for(key, n) for n in self._earlier_counts):
+        if key is not None and partition in (
+            self._partition_for(key, n) for n in self._earlier_counts
+        ):
             return None  # it is from before a growth, which has moved its key
         if self._is_delayed:
             self._remark([DELAYED], row.line)
@@ -140,7 +142,7 @@ class MessageRows:
         if key is None or new.offset is None or self._repartition or self._is_delayed:
             return False
         partition = await self._partitions.of(new)
-        is_usual = partition in (None, partition_for(key, self._count))
+        is_usual = partition in (None, self._partition_for(key))
         return not is_usual and (key, partition) not in self._stays
 
     async def _has_new_key(self, new: NewMessage, original: Record) -> bool:

@@ -25,7 +25,7 @@ from aegis_cluster.client.publish.sender import Sender
 from aegis_cluster.errors import AegisError, KeyRequired, MessageTooLarge, RequestTimeout
 from aegis_cluster.wire.batch import check_row
 from aegis_cluster.wire.codec import codec
-from aegis_cluster.wire.partitioner import partition_for, partitions_for
+from aegis_cluster.wire.partitioner import partitions_for
 
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
@@ -128,7 +128,7 @@ class Accumulator:
         if partition is None and row[1] is not None:
             info = self.layout_of(info)
             hashed_by = len(info.partitions)
-            partition = partition_for(row[1], hashed_by)
+            partition = info.partition_for(row[1])
         added = self.put(info, partition, [row], 0, deadline, False, hashed_by, is_fixed)
         return None if added is None else added[0]
 
@@ -222,13 +222,14 @@ class Accumulator:
         keys = list(map(_KEY, rows))
         if keys[0] is None and keys.count(None) == len(keys):
             return None
-        return partitions_for(keys, len(info.partitions), self.partition_of(info, None))
+        keyless = self.partition_of(info, None)
+        return partitions_for(keys, len(info.partitions), keyless, info.settings.partitioner)
 
     def partition_of(self, info: TopicInfo, key: bytes | None) -> int:
         """The partition of a record. Those without a key get the same one until its batch is
         closed, then the next one."""
         if key is not None:
-            return partition_for(key, len(info.partitions))
+            return info.partition_for(key)
         number = self._sticky.get(info.name)
         if number is None:  # different clients start at different partitions
             start = int(self._cluster.client_id[:8], 16)

@@ -181,6 +181,7 @@ async def send(
         value,
         list(headers),
         cluster.metadata.user,
+        partitioner=info.settings.partitioner,
     )
     batch, index = await add_schedule(cluster, accumulator, info.name, schedule, deadline)
     return _PendingDelayed(info.name, batch, index, session, when)

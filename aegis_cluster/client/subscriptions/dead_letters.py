@@ -23,7 +23,6 @@ from aegis_cluster.errors import AegisError, Forbidden, TopicNotFound
 from aegis_cluster.limits import SUBSCRIPTION_REASON_CHARS_MAX
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages.subscriptions import NO_RESULT, DeadLetterEntry, SettleDeadLetters
-from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.payload import TASK_HEADER, without_wrong_headers
 
 if TYPE_CHECKING:
@@ -154,9 +153,7 @@ def _letter(session: SubscriptionSession, original: PendingLetter, info: TopicIn
     added = without_wrong_headers(record.value, added)
     row = (record.timestamp_ms, record.key, record.value, [*added, *where])
     keyless = lock.offset % count
-    return _Letter(
-        original, row, keyless if record.key is None else partition_for(record.key, count)
-    )
+    return _Letter(original, row, keyless if record.key is None else info.partition_for(record.key))
 
 
 def _why_unwritable(letter: _Letter, info: TopicInfo) -> str:

@@ -38,7 +38,7 @@ from aegis_cluster.wire.messages.subscription_admin import (
 )
 from aegis_cluster.wire.messages.subscriptions import StartOffset
 from aegis_cluster.wire.messages.tasks import ResolveTask, key_at
-from aegis_cluster.wire.partitioner import key_hash, partition_for
+from aegis_cluster.wire.partitioner import key_hash
 from aegis_cluster.wire.payload import TASK_HEADER, without_wrong_headers
 from aegis_cluster.wire.task_header import ExecutionOptions, TaskHeader, header_in, key_digest
 
@@ -580,5 +580,5 @@ def _as_message(
     replayed_for = (letter_headers.REPLAYED_FOR, "/".join(calls.key).encode())
     original_headers = [replayed_for, *stored.message_headers(task_header)]
     count = len(info.partitions)
-    partition = stored.letter.partition % count if key is None else partition_for(key, count)
+    partition = stored.letter.partition % count if key is None else info.partition_for(key)
     return partition, (time_ms, key, value, original_headers)

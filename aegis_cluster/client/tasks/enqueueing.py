@@ -234,7 +234,10 @@ def named_task(
     check_row(0, dated_ms or 0, headers)
     check_message(info, row_bytes(row), has_key=key is not None)
     times = when.delay_ms, when.at_ms, dated_ms
-    schedule = SCHEDULE.encode(Schedule(info.identity, *times, key, value, list(headers)))
+    partitioner = info.settings.partitioner
+    schedule = SCHEDULE.encode(
+        Schedule(info.identity, *times, key, value, list(headers), partitioner=partitioner)
+    )
     if len(schedule) > TASK_VALUE_BYTES_MAX:
         raise MessageTooLarge(
             f"A task with a delay, an ID or a unique name may have {TASK_VALUE_BYTES_MAX:,} bytes,"

@@ -88,7 +88,14 @@ class Step:
             check_row(0, dated_ms or 0, encoded)
             check_message(info, row_bytes(row), has_key=encoded_key is not None)
             times = (when.delay_ms, when.at_ms, dated_ms)
-            schedule = Schedule(info.identity, *times, encoded_key, value, list(encoded))
+            schedule = Schedule(
+                info.identity,
+                *times,
+                encoded_key,
+                value,
+                list(encoded),
+                partitioner=info.settings.partitioner,
+            )
             self._add(Mail(info.name, info.identity, Publish(SCHEDULE.encode(schedule))))
 
         published: Awaitable[None] = self._run(add())

@@ -47,7 +47,6 @@ from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.kafka_configs import stamps_append_time
 from aegis_cluster.wire.messages.base import read_result
 from aegis_cluster.wire.messages.records import Batch, Produce, Produced
-from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
     from starlette.responses import Response
@@ -229,7 +228,7 @@ class _Publication:
         for slot in slots:
             partition, key = self._messages[slot].partition, self._rows[slot][1]
             if partition is None:
-                partition = keyless if key is None else partition_for(key, count)
+                partition = keyless if key is None else self._info.partition_for(key, count)
             by_partition[partition].append(slot)
 
         async def is_settled(partition: int) -> bool:

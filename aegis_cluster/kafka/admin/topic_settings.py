@@ -91,7 +91,11 @@ def _setting(declared: TopicOption) -> Setting:
     return Setting(declared.setting, str if declared.choices else int)
 
 
-SETTINGS: Final = {declared.kafka_name: _setting(declared) for declared in STORED_OPTIONS.values()}
+SETTINGS: Final = {
+    declared.kafka_name: _setting(declared)
+    for declared in STORED_OPTIONS.values()
+    if declared.kafka_name
+}
 _LAGS: Final = (kafka_configs.UNCOMPACTED_MS, kafka_configs.COMPACTION_LAG_MS)
 """Configs that are refused, not ignored, by a cluster that cannot store them."""
 

@@ -24,6 +24,7 @@ from aegis_cluster.wire.messages.base import (
     Request,
     TopicName,
 )
+from aegis_cluster.wire.partitioner import MURMUR2, PARTITIONERS
 from aegis_cluster.wire.protocol import Api
 
 Time = Annotated[int, Meta(ge=0, le=2**62)]
@@ -41,6 +42,7 @@ class Schedule(Command, frozen=True, tag="at"):
     timestamp_ms: None: the time at which it arrives.
     owner: the user who may cancel it without the permission `delete`; "": every writer.
     staged_task: a `NamedTask`, if the message goes to the coordinator of its topic's tasks.
+    partitioner: that of its topic.
     """
 
     log: Log
@@ -52,13 +54,16 @@ class Schedule(Command, frozen=True, tag="at"):
     headers: list[tuple[str, bytes | None]]
     owner: Name = ""
     staged_task: bytes = b""
+    partitioner: Annotated[str, Meta(pattern=f"^({'|'.join(PARTITIONERS)})\\Z")] = MURMUR2
 
     def stored_fields(self) -> tuple[Any, ...]:
         """Leave out the empty fields at the end, as the releases do that lack them."""
         fields = astuple(self)
-        if self.staged_task:
+        if self.partitioner != MURMUR2:
             return fields
-        return fields[:-1] if self.owner else fields[:-2]
+        if self.staged_task:
+            return fields[:-1]
+        return fields[:-2] if self.owner else fields[:-3]
 
 
 SCHEDULE: Final = CommandCodec(Schedule, versions.DELAYED_COMMANDS)
