@@ -629,6 +629,22 @@ def test_keys_that_producers_place_themselves_stop_it_or_stay(place: Place, tmp_
     place.run_with_engine(work)
 
 
+def test_state_follows_the_partitioner_of_its_topic(place: Place, tmp_path: Path) -> None:
+    async def work(engine: StreamingEngine) -> None:
+        shop = await Shop(engine, tmp_path).create()
+        for partition in (0, 1):
+            keys = [key for key in KEYS if partition_for(key.encode(), 2, "crc32") == partition]
+            await send_to(engine, partition, keys)
+        await engine.alter_topic("grown", partitions=5)
+        await failure_of(shop.app(total, "grown"), "aegis topic alter grown --partitioner crc32")
+        await engine.alter_topic("grown", partitioner="crc32")
+        await engine.publish_many("grown", [Message(key, {"n": 1}) for key in KEYS])
+        await finish([await shop.app(total, "grown").start()])
+        assert await shop.results("grown") == {key: [1, 2] for key in KEYS}
+
+    place.run_with_engine(work)
+
+
 def test_one_result_for_keyless_records_is_not_split_silently(place: Place, tmp_path: Path) -> None:
     async def work(engine: StreamingEngine) -> None:
         shop = await Shop(engine, tmp_path).create(1)

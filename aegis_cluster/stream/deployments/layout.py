@@ -31,6 +31,7 @@ from aegis_cluster.stream.deployments.growth import (
 )
 from aegis_cluster.stream.tables.planner import with_feed_waits
 from aegis_cluster.wire.growth import end_of
+from aegis_cluster.wire.partitioner import MURMUR2
 
 if TYPE_CHECKING:
     from aegis_cluster.client.topic_description import TopicDescription
@@ -69,6 +70,8 @@ class TopicLayout:
     """The sinks that are compacted."""
     boundaries: dict[str, tuple[Boundary, ...]] = field(default_factory=dict)
     """The boundaries of each source."""
+    partitioners: dict[str, str] = field(default_factory=dict)
+    """The partitioner of each source."""
     keeps_types: bool = True
     """Whether the cluster's release allows `versions.EXACT_ROWS`."""
     declared: Topology | None = None
@@ -77,6 +80,9 @@ class TopicLayout:
     def counts_of(self, topic: str) -> list[int]:
         """Return the number of partitions in each generation of a source."""
         return [*map(len, self.boundaries.get(topic, ())), self.partitions[topic]]
+
+    def partitioner_of(self, topic: str) -> str:
+        return self.partitioners.get(topic, MURMUR2)
 
     def describes(self, source: TopicInfo) -> bool:
         """Whether it has the present partitions and boundaries of a source."""
@@ -139,6 +145,8 @@ async def ensure_layout(
     that does not exist, `ConfigError` if state cannot follow the partitions of its topic."""
     partitions = await sources_of(engine, topology)
     boundaries = {topic: _boundaries(engine, topic, count) for topic, count in partitions.items()}
+    known = engine.cluster.metadata.topics
+    partitioners = {topic: known[topic].settings.partitioner for topic in partitions}
     message_bytes = {}
     for topic in topology.sink_topics:
         sink = await _existing(engine, topic, "writes to")
@@ -174,6 +182,7 @@ async def ensure_layout(
         ordered,
         compacted=keyed,
         boundaries=boundaries,
+        partitioners=partitioners,
         keeps_types=versions.supports_feature(versions.EXACT_ROWS, engine.cluster.metadata.release),
     )
     if layout.shares_progress:
@@ -203,6 +212,7 @@ async def grown(engine: StreamingEngine, layout: TopicLayout, source: TopicInfo)
         layout,
         partitions=layout.partitions | {topic: count},
         boundaries=layout.boundaries | {topic: source.growth.boundaries},
+        partitioners=layout.partitioners | {topic: source.settings.partitioner},
     )
 
 

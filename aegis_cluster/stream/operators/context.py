@@ -18,6 +18,7 @@ from aegis_cluster.stream.stores.state import CLOSED_UNTIL_TAG, NO_TIME
 from aegis_cluster.stream.tables.consistency import ConsistencyTracker
 from aegis_cluster.stream.tables.rebuild import Rebuild
 from aegis_cluster.stream.topology import NodeOutput
+from aegis_cluster.wire.partitioner import MURMUR2
 from aegis_cluster.wire.values import pack
 
 if TYPE_CHECKING:
@@ -143,6 +144,8 @@ class Context:
     on_error: str
     skips: Collection[str] = ()
     """The ids of the failures at which it does not stop, whatever `on_error` says."""
+    partitioner: str = MURMUR2
+    """The hash by which the producers of its source place keys."""
     origin: int = -1
     """The offset of the last record that was read."""
     stamp: int = 0

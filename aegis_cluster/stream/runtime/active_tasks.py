@@ -232,6 +232,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         if task.is_behind_repartition:
             return
         counts = self.layout.counts_of(task.source.topic)
+        task.context.partitioner = self.layout.partitioner_of(task.source.topic)
         placement = task.context.placement
         count = max(placement.partitions, counts[0])
         task.context.placement = placement._replace(partitions=count)

@@ -30,7 +30,7 @@ from aegis_cluster.stream.stores.state import (
 from aegis_cluster.stream.stores.step_numbers import labels_of
 from aegis_cluster.stream.tables import logged, specs
 from aegis_cluster.stream.tables.rebuild import Progress
-from aegis_cluster.wire.partitioner import key_hash
+from aegis_cluster.wire.partitioner import partition_for
 from aegis_cluster.wire.values import pack, unpack
 
 if TYPE_CHECKING:
@@ -87,9 +87,10 @@ class SplitKey(Exception):
     """Two tasks have state for one key. args: the step's name, and the key."""
 
 
-def hash_of(key: str | bytes) -> int:
-    """Return the hash by which producers choose the partition of a message's key."""
-    return key_hash(key.encode(errors="surrogatepass") if isinstance(key, str) else key)
+def partition_of(context: Context, key: str | bytes, count: int) -> int:
+    """Return the partition among `count` to which the source's producers send a key."""
+    name = key.encode(errors="surrogatepass") if isinstance(key, str) else key
+    return partition_for(name, count, context.partitioner)
 
 
 def export_prefix(*place: str | int) -> bytes:
@@ -138,7 +139,10 @@ def split(
         if other != partition:
             yield from ((other, name, value) for name, value in shared.items())
     for entry in keyed_entries(context) if moves_keys else ():
-        if entry.key is not None and (owner := hash_of(entry.key) % count) != partition:
+        if (
+            entry.key is not None
+            and (owner := partition_of(context, entry.key, count)) != partition
+        ):
             state.delete(entry.name)
             name = moved_position(entry.name, end) if entry.has_position else entry.name
             yield owner, name, entry.value

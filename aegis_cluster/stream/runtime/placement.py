@@ -10,7 +10,7 @@ from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.common.failure_ids import result_id
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.operators.steps import Step
-from aegis_cluster.stream.runtime.exports import hash_of, keyed_entries
+from aegis_cluster.stream.runtime.exports import keyed_entries, partition_of
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.common.columns import Columns
@@ -41,11 +41,14 @@ def check_keys(context: Context, counts: Collection[int]) -> KeyStatus:
         step = entry.node.name
         if entry.key is not None:
             has_keys = True
-            hashed = hash_of(entry.key)
-            if all(hashed % count != partition for count in counts):
+            if all(partition_of(context, entry.key, count) != partition for count in counts):
                 what = f"{step} has state for the key {entry.key!r:.80} in {context.source}, where"
-                what += " the default partitioner does not put it, so its next partition is unknown"
-                choice = "If producers keep each key in its partition, leave all state in place"
+                what += f" {context.partitioner} does not put it, so its next partition is unknown"
+                choice = (
+                    f"If its producers use librdkafka's default, run `aegis topic alter {topic}"
+                    " --partitioner crc32`. If they keep each key in its partition, leave all"
+                    " state in place"
+                )
                 _stop(context, step, what, choice, placed_keys_id(topic))
                 return KeyStatus(has_keys, keeps_keys=True)
         elif min(counts) == 1:
@@ -93,19 +96,20 @@ class PlacementCheck(Step):
         self._step = step
 
     async def process(self, batch: Columns, index: int) -> None:
-        topic, partition = self.context.source
-        count = self.context.placement.partitions
-        owners = {key: hash_of(key) % count for key in {*batch.keys} - {None}}
+        context = self.context
+        topic, partition = context.source
+        count = context.placement.partitions
+        owners = {key: partition_of(context, key, count) for key in {*batch.keys} - {None}}
         if misplaced := {key for key, owner in owners.items() if owner != partition}:
             for key, origin in zip(batch.keys, batch.origins, strict=True):
                 if key in misplaced:
                     error = Misuse(
                         f"The state of the key {key!r:.80} is in {topic}/{owners[key]} since the"
                         " topic has grown. This record's producer has chosen the partition itself,"
-                        " uses another partitioner than murmur2, or had not seen the new"
-                        " partitions. For such producers, put a key_by() before this step"
+                        f" uses another partitioner than {context.partitioner}, or had not seen the"
+                        " new partitions. For such producers, put a key_by() before this step"
                     )
-                    self.context.failed(self.node, origin, error, key=key)
+                    context.failed(self.node, origin, error, key=key)
             batch = batch.chosen(key not in misplaced for key in batch.keys)
         if len(batch):
             await self._step.process(batch, index)

@@ -23,7 +23,7 @@ from aegis_cluster.stream.runtime.dead_letters import APPLICATION, REACHED, also
 from aegis_cluster.stream.runtime.fill import BackfillTask, decodable
 from aegis_cluster.stream.runtime.placement import placed_keys_id
 from aegis_cluster.stream.topology import own_topic
-from aegis_cluster.wire.partitioner import key_hash
+from aegis_cluster.wire.partitioner import partition_for
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -131,9 +131,12 @@ class Replayer:
         is_moved = (
             self._topology.stateful(topic) and placed_keys_id(topic) not in layout.deployment.skips
         )
-        if key is None or not is_moved or all(key_hash(key) % n != partition for n in earlier):
+        if key is None or not is_moved:
             return letter.source
-        return TopicPartition(topic, key_hash(key) % count)
+        partitioner = layout.partitioner_of(topic)
+        if all(partition_for(key, n, partitioner) != partition for n in earlier):
+            return letter.source
+        return TopicPartition(topic, partition_for(key, count, partitioner))
 
     def _has_messages(self, topic: str) -> bool:
         """An old change would undo the later ones of its row."""
