@@ -61,7 +61,7 @@ def test_waiting_after_a_migration_gives_the_sources_answer(new_database, tmp_pa
     queries = {"daily": DAILY, "codes": "SELECT to_hex(total) AS code, placed::date FROM orders"}
 
     async def work():
-        async with running(tmp_path, source, queries, into, ["orders"]) as views:
+        async with running(tmp_path, source, queries, into, ["orders*"]) as views:
             await views.check()
             for statement in MIGRATIONS[name]:
                 await views.commit(statement)
@@ -82,7 +82,7 @@ def test_an_unrelated_migration_runs_no_query(new_database, tmp_path, monkeypatc
     queries = {"daily": DAILY, "codes": "SELECT to_hex(total) AS code FROM orders"}
 
     async def work():
-        async with running(tmp_path, source, queries, into, ["orders"]) as views:
+        async with running(tmp_path, source, queries, into, ["orders*"]) as views:
             await views.check()
             before = len(answers)
             await views.commit(
@@ -112,7 +112,7 @@ def test_waiting_includes_the_clock_and_what_nested_functions_read(new_database,
     }
 
     async def work():
-        async with running(tmp_path, source, queries, tables=["orders"], refresh="1000d") as views:
+        async with running(tmp_path, source, queries, tables=["orders*"], refresh="1000d") as views:
             await views.check()
             assert not await views.is_computed("published")
             await views.commit("INSERT INTO orders VALUES (3, 8, now())")
