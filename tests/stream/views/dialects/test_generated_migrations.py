@@ -166,7 +166,7 @@ def test_views_equal_their_source_and_no_statement_fails(kind, seed, new_databas
         assert not writing.done(), writing.exception()
 
     async def work(writing):
-        async with running(tmp_path, reader, QUERIES, into, ["order[s]", "customer[s]"]) as views:
+        async with running(tmp_path, reader, QUERIES, into, ["orders", "customers"]) as views:
             for _ in range(MIGRATIONS):
                 await asyncio.to_thread(run, owner, *schema.migration())
                 await after_writes(writing)
