@@ -67,7 +67,7 @@ def test_a_view_is_not_computed_again_within_its_interval(shop, monkeypatch):  #
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"min_interval": 1}, 'need dialect="source"'),
+        ({"min_interval": 1}, "need source="),
         ({"dialect": "source", "replica": "postgresql://replica/shop"}, "Only PostgreSQL"),
     ],
 )

@@ -615,7 +615,7 @@ def test_a_wrong_translation_is_found_at_the_first_load(shop, tmp_path, monkeypa
         ("SELECT id FROM orders", {"source": None}, "needs the address of its database"),
         ("SELECT id FROM orders", {"source": "sqlite:missing.db"}, "There is no database"),
         ("SELECT id FROM orders", {"dialect": "postgres"}, '"source" or "duckdb"'),
-        ("SELECT id FROM orders", {"dialect": None}, 'needs dialect="source"'),
+        ("SELECT id FROM orders", {"dialect": "duckdb"}, "leave source= out"),
         ("SELECT id FROM other", {}, "another dialect"),
     ],
 )
