@@ -44,8 +44,7 @@ async def whole_remedies(
         arguments = [f"revision={final.revision}"] * (final.revision > settings.revision)
         if len(arguments) + sum(map(len, added.values())) > 1:
             arguments += [exemptions.remedy(kind) for kind in KINDS if added[kind]]
-            how = "keeps the edited state" if added["keep"] else "gives up the edited state"
-            how = how if refused.has_edits else "accepts all this"
+            how = "keeps the edited state" if added["keep"] else "accepts the losses"
             sentences.append(f"A start that {how} needs all of these: {', '.join(arguments)}.")
     return [*dict.fromkeys(sentences)]
 
