@@ -42,7 +42,7 @@ def view_in_dialect(
         return replace(view, has_dialect=dialect is not None)
     if not isinstance(source, str | os.PathLike) or types:
         raise ConfigError(
-            f"View {name}: its source's dialect needs the address of the database as source=, and"
+            f"View {name}: its source's dialect needs the address of its database as source=, and"
             " takes no types=.",
             key="source",
         )
