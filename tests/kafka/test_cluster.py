@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+from base64 import b64encode
 from collections import defaultdict
 from contextlib import closing
 from http.client import HTTPConnection
@@ -199,10 +200,13 @@ def test_a_running_cluster_gets_keys_and_then_gateways_and_keeps_its_topics(tmp_
         here.run("cluster", "up", "--secure")
         said = here.run("kafka", "up", "--port", str(kafka), "--http-port", str(http))
         assert f"1 broker runs: bootstrap.servers=127.0.0.1:{kafka}" in said
-        with Wire(f"127.0.0.1:{kafka}") as wire:
-            ask_until(wire, metadata("kept"), lambda response: response.topics[0].partitions)
-        with closing(HTTPConnection("127.0.0.1", http, timeout=30)) as door:
-            door.request("GET", "/subjects")
-            assert door.getresponse().read() == b"[]"
+        login = here.kafka_login()
+        admin = AdminClient({"bootstrap.servers": f"127.0.0.1:{kafka}", **login})
+        assert admin.list_topics("kept", timeout=60).topics["kept"].partitions
+        basic = b64encode(f"{login['sasl.username']}:{login['sasl.password']}".encode()).decode()
+        for headers, status in (({}, 401), ({"Authorization": f"Basic {basic}"}, 200)):
+            with closing(HTTPConnection("127.0.0.1", http, timeout=30)) as door:
+                door.request("GET", "/subjects", headers=headers)
+                assert door.getresponse().status == status
     finally:
         here.down()

@@ -57,6 +57,7 @@ def ours(tmp_path):
     try:
         up = directory.run("kafka", "up", "--json", "--port", str(directory.base_port + 400))
         directory.at = {"bootstrap.servers": json.loads(up)["bootstrap"], "log_level": 0}
+        directory.at |= directory.kafka_login()
         yield directory
     finally:
         directory.run("cluster", "down")
