@@ -206,11 +206,11 @@ class EventSubscription(BackgroundActivity):
 
     async def _take_back(self) -> None:
         """Return again what the program has not finished of its last read."""
-        if self.delivery.is_interrupted:
+        if self.delivery.is_interrupted or self.delivery.has_failed:
             await asyncio.sleep(0)  # raises a cancellation that is still pending
             await self._reload_delivered()
         if not self._closed:
-            self._again.extendleft(reversed(self.delivery.take_back()))
+            self._again.extendleft(reversed(self.delivery.take_back(repeats_failed=True)))
             if not self._again:
                 self._earlier.clear()
 

@@ -263,6 +263,23 @@ def test_a_cancelled_poll_takes_no_events(store_run: Run) -> None:
     store_run(work)
 
 
+def test_an_event_whose_error_has_ended_the_loop_comes_again(store_run: Run) -> None:
+    async def work(store: EventStore) -> None:
+        for number in range(3):
+            await store.append("a", Event("Counted", {"n": number}))
+        handled = []
+        async with store.subscribe("a", live=False) as follow:
+            with pytest.raises(ConnectionError):  # noqa: PT012
+                async for event in follow:
+                    if event.data.pop("n") == 1:
+                        raise ConnectionError
+                    handled.append(event.version)
+            handled += [event.data["n"] async for event in follow]
+        assert handled == [0, 1, 2]
+
+    store_run(work)
+
+
 def test_events_before_an_unreadable_event_are_delivered(store_run: Run) -> None:
     def refuse(_: Event) -> Event:
         raise ValueError("nobody knows what this was")
