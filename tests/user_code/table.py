@@ -58,7 +58,8 @@ EXEMPT = {
         Sum.remove Sum.result CDCConfig.masked CDCConfig.seen DatabaseSink.write EventStore.decode
         EventStore.decode_all OutboxConfig.is_of OutboxConfig.message
         PersistentSubscription.is_cancelled PersistentSubscription.note_progress
-        PersistentSubscription.name_handler
+        PersistentSubscription.name_handler PersistentSubscription.note_steps *.meet
+        LeasedEvent.sharing SubjectKeys.decrypt_jointly SubjectKeys.encrypt_jointly
         ProcessorSettings.of Producer.send_row Schedule.enqueue Topology.behind
         TaskQueue.provide TaskFunction.message_for TaskFunction.plan_child
         PersistentSubscription.release
