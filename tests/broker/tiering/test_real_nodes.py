@@ -13,6 +13,7 @@ import confluent_kafka
 import pytest
 
 from aegis_cluster import StreamingEngine
+from aegis_cluster.archives.marked_store import MARK
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from aegis_cluster.stream import Count, StreamProcessor, Sum
@@ -218,4 +219,8 @@ def test_all_history_is_read_back_from_small_disks(shop, store, size, tmp_path):
         restore_beside(shop, tmp_path)
 
     aegis("topic", "delete", TOPIC, "--yes")
-    wait_until(lambda: not any(store.bucket.rglob("xl.meta")), "its objects are deleted")
+
+    def objects():
+        return [file.parent.name for file in store.bucket.rglob("xl.meta")]
+
+    wait_until(lambda: objects() == [MARK], "its objects are deleted")
