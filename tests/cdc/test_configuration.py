@@ -23,7 +23,7 @@ partitions = 2
 columns = ["id"]
 masks = { mail = "***" }
 operations = ["insert", "delete"]
-old_values = false
+include_old_values = false
 """
 
 

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from aegis_cluster.errors import ConfigError
+from aegis_cluster.errors import ConfigError, InvalidBatch
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.stream import StreamProcessor, Sum
 from aegis_cluster.testing import simulated
@@ -86,16 +86,17 @@ def test_steps_that_are_added_twice(run, edit):
     run(work)
 
 
-def test_events_that_are_appended_again_after_a_deletion(run, caplog):
+def test_a_retry_does_not_bring_back_a_deleted_stream(run):
     async def work(engine):
         store = EventStore(engine, partitions=1)
-        event = Event("Opened")
+        event = Event("Opened", {"by": "ann"})
         await store.append("cart", event)
         await store.delete("cart")
-        assert "stored nothing" not in caplog.text
-        for _ in range(2):
+        await store.append("cart", event)
+        assert await store.load("cart") == []
+        event.data["by"] = "bob"
+        with pytest.raises(InvalidBatch, match="but other data"):
             await store.append("cart", event)
-            assert caplog.text.count("stored nothing") == 1
 
     run(work)
 

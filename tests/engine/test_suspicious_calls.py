@@ -1,17 +1,18 @@
-"""Calls that are allowed, but probably mistakes, cause a warning."""
+"""Calls that are probably mistakes cause an error or a warning."""
 
 from __future__ import annotations
 
 import asyncio
 import re
 import sqlite3
+import sys
 from contextlib import closing, nullcontext
 
 import pytest
 
 from aegis_cluster import Background, StreamingEngine, TopicConfig, Worker
 from aegis_cluster.cdc import CDCEngine, SQLiteSource
-from aegis_cluster.errors import ConfigError
+from aegis_cluster.errors import ConfigError, Misuse
 from aegis_cluster.event import EventStore, Projection, ProjectionRunner
 from aegis_cluster.stream import StreamProcessor, changes
 
@@ -32,12 +33,13 @@ def test_an_existing_topic_is_compared_with_the_given_options(tmp_path, caplog):
         await engine.create_topic("t", retention="168h", cleanup="delete,compact", exist_ok=True)
         with pytest.raises(ConfigError, match="partitions is 1, not 6"):
             await engine.create_topic("t", retention="unlimited", partitions=6, exist_ok=True)
-        for partitions in (2, 2, 3):
+        for partitions in (2, 2):
             await EventStore(engine, partitions=partitions).info()
+        with pytest.raises(ConfigError, match="has 2 partitions, and cannot get 3"):
+            await EventStore(engine, partitions=3).info()
         await EventStore(engine).info()
 
-    (store,) = warnings_of(tmp_path, caplog, work)
-    assert "keeps its 2 partitions instead of 3" in store
+    assert warnings_of(tmp_path, caplog, work) == []
 
 
 def test_a_connector_refuses_other_options_and_warns_of_unknown_tables(tmp_path, caplog):
@@ -99,7 +101,9 @@ part = ProjectionRunner(EventStore(engine), Totals(), path)
 
 
 @pytest.mark.parametrize("kind", CELLS)
-def test_an_edited_cell_warns_while_the_earlier_one_runs(tmp_path, caplog, kind):
+def test_an_edited_cell_is_refused_while_the_earlier_one_runs(tmp_path, caplog, monkeypatch, kind):
+    monkeypatch.setattr(sys, "ps1", ">>> ", raising=False)
+
     def cell(engine, number):
         kinds = StreamProcessor, Worker, Projection, ProjectionRunner, EventStore
         names = {kind.__name__: kind for kind in kinds}
@@ -107,11 +111,15 @@ def test_an_edited_cell_warns_while_the_earlier_one_runs(tmp_path, caplog, kind)
         exec(CELLS[kind].format(number), names)
         return names["part"]
 
+    async def run(engine, *numbers):
+        async with Background(engine, [cell(engine, number) for number in numbers]):
+            await engine.publish("t", {"f1": 1, "f2": 1, "f3": 1})
+
     async def work(engine):
         await engine.create_topic("t")
-        for numbers in ([1, 1], [2], [2, 3]):
-            assert "already runs" not in caplog.text
-            async with Background(engine, [cell(engine, number) for number in numbers]):
-                await engine.publish("t", {"f1": 1, "f2": 1, "f3": 1})
+        await run(engine, 1, 1)
+        await run(engine, 2)
+        with pytest.raises(Misuse, match="already runs here with other code"):
+            await run(engine, 2, 3)
 
-    assert sum("already runs" in text for text in warnings_of(tmp_path, caplog, work)) == 1
+    warnings_of(tmp_path, caplog, work)
