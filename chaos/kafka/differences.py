@@ -297,6 +297,12 @@ _SHARE_GROUPS: Final = (
         "Is dropped.",
     ),
     Difference(
+        "retention",
+        "Keeps the records that a share group has not finished,"
+        " [as for any queue](queues.md#retention).",
+        "Deletes them.",
+    ),
+    Difference(
         "`share.heartbeat.interval.ms`, `share.session.timeout.ms`,"
         " `share.partition.max.record.locks`",
         "Stored and described, without effect.",
