@@ -48,6 +48,7 @@ def test_every_option_is_drawn_or_has_no_effect_on_state():
         "StreamProcessor.sql.min_interval": "It only says how often the source is asked.",
         "StreamProcessor.sql.replica": "It has the same rows as the source.",
         "StreamProcessor.sql.source": "It is asked about the query; the rows come from the feed.",
+        "StreamProcessor.sql.store": "Its edits are in tests/event/test_readers.py.",
     }
     check_options(options_of(StreamProcessor.sql), drawn=CHOICES, without_effect=without_effect)
 

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -131,8 +132,12 @@ def test_empty_nodes_wait_for_init_and_the_first_may_lose_its_disk(machines):
     credential = machines.run(ISSUE).strip()
     machines.ready()
     machines.run("acl add --user ANONYMOUS --viewer --topic t")
-    with Wire(f"127.0.0.2:{machines.port + 8}") as wire:
-        ask_until(wire, MetadataRequest(None), lambda answer: len(answer.brokers) == 3)
+
+    def brokers():  # a gateway closes the connection until it has learned of the grant
+        with suppress(ConnectionError), Wire(f"127.0.0.2:{machines.port + 8}") as wire:
+            return len(wire.ask(MetadataRequest(None)).brokers)
+
+    wait_until(lambda: brokers() == 3, "Kafka's clients see all brokers")
     machines.stop(1, wipe=True)
     machines.start(1)
     again = json.loads(machines.run("cluster init --timeout 3m --json"))

@@ -286,6 +286,12 @@ def test_backups_and_the_users_of_a_restored_cluster(engine, tmp_path, monkeypat
         aegis(fragment("guides/django", "acl add"))
         session(fragment("operations/security", "quota set"))
         session(fragment("operations/security", "user remove"))
+        aegis("aegis keys issue billing --admin")
+        aegis("aegis acl add --user ANONYMOUS --admin")
+        session(fragment("operations/upgrading", "acl remove"))
+        rights = aegis("aegis acl list")
+        assert "billing" in rights
+        assert "ANONYMOUS" not in rights
 
 
 @pytest.mark.clients(needs="curl", is_there=lambda: shutil.which("curl"))
