@@ -87,6 +87,9 @@ BREAKS = (
     "cluster replicate ",
     "aegis cluster recover --skip-offsets",
     "aegis partition recover --skip-offsets",
+    # Imports
+    "aegis kafka import --compression: none",
+    "aegis kafka cutover --compression: none",
 )
 
 

@@ -149,13 +149,19 @@ def test_what_others_use_is_not_deleted(door):
     assert door(decisions.delete_subject, "address", permanent=False) == [1]
 
 
+SORTED = Schema('{"title":"t","type":"object"}', JSON)
+UNSORTED = Schema('{"type":"object","title":"t"}', JSON)
+
+
 def test_a_normalized_schema_finds_its_equal(door):
-    first = door.register(
-        "a", '{"type":"object","title":"t"}' and Schema('{"title":"t","type":"object"}', JSON)
-    )
-    other = Schema('{"type":"object","title":"t"}', JSON)
-    assert door.register("a", other, normalize=True) == first
-    assert door.register("a", other).number == 2
+    first = door.register("a", UNSORTED)
+    assert door.register("a", SORTED, normalize=True) == first
+    assert door.register("a", SORTED).number == 2
+
+
+def test_a_schema_that_is_stored_in_normal_form_is_found_by_its_equal(door):
+    first = door.register("a", SORTED)
+    assert door.register("a", UNSORTED) == first
 
 
 def test_modes(door):
