@@ -24,7 +24,6 @@ from aegis_cluster.basics.options import (
 from aegis_cluster.basics.quantities import duration_text, size_text
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import MESSAGE_BYTES_MAX
-from aegis_cluster.wire.descriptions import DELETE_REMOTE
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Size
@@ -234,6 +233,8 @@ class TopicConfig(Options):
 
         Raises `ConfigError` for a kind, which cannot be changed.
         """
+        from aegis_cluster.wire.descriptions import DELETE_REMOTE
+
         if self.kind != TOPIC_KIND:
             raise ConfigError(f"kind = {self.kind!r}: a topic keeps its kind.", key="kind")
         changes = self._given_settings()
