@@ -114,9 +114,9 @@ def test_no_replica_identity_keeps_the_application_from_writing(servers, seed):
 def test_a_publication_that_blocks_writes_is_found(servers, monkeypatch):
     monkeypatch.setattr(SystemCatalog, "_needs_generated", lambda *_: False)
     monkeypatch.setattr("aegis_cluster.cdc.postgres.publication.Publication.repair", lambda _: [])
-    monkeypatch.setattr("chaos.cdc.generated.trial.STUCK_S", 5.0)
-    reports = (run_seed(servers["postgres"], seed, ["generated", "no-keys"]) for seed in range(9))
-    assert any(report.ending is Ending.HARM for report in reports)
+    monkeypatch.setattr("chaos.cdc.generated.trial.REPAIR_S", 0.0)  # no repair will come
+    report = run_seed(servers["postgres"], 2, ["generated", "no-keys"])
+    assert report.ending is Ending.HARM, report.describe()
 
 
 MISTAKES = [

@@ -31,6 +31,8 @@ MOVES_MAX: Final = 6
 IDLE_MARKS, IDLE_S = 10, 2.0
 """A difference is final when so many marks have passed through an idle connector, for so long."""
 STUCK_S: Final = 90.0
+REPAIR_S: Final = 90.0
+"""How long a table may refuse the application's updates before the connector repairs it."""
 STATEMENT_SHOWN: Final = 700
 """The most characters of a statement in a report."""
 
@@ -225,7 +227,7 @@ class _Trial:
                 if differing and self._report.ending is Ending.EQUAL:
                     self._report.ending = Ending.SKIPPED
                 self._note("the feed equals the tables")
-                await self._await_repairs(deadline)
+                await self._await_repairs()
                 return
             if capture.news != news:
                 news, idle_marks, idle_since = capture.news, 0, time.monotonic()
@@ -234,8 +236,9 @@ class _Trial:
                 lines = (f"{name}: {line}" for name, said in differing.items() for line in said)
                 raise _Failed(Ending.DIFFERS, *lines)
 
-    async def _await_repairs(self, deadline: float) -> None:
+    async def _await_repairs(self) -> None:
         """Return when each table can be updated, or the connector has named it."""
+        deadline = time.monotonic() + REPAIR_S
         while True:
             blocked = await asyncio.to_thread(self._database.blocked)
             named = [text for text in self._warnings if "refuses the application's" in text]
@@ -246,7 +249,7 @@ class _Trial:
                 return
             if time.monotonic() > deadline:
                 raise _Failed(Ending.HARM, *blocked)
-            await self._pass_a_mark(deadline)
+            await self._pass_a_mark(time.monotonic() + STUCK_S)
 
     def _is_warned_of(self, table: str) -> bool:
         name = table.partition(".")[2] or table
