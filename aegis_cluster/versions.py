@@ -142,6 +142,15 @@ COMMIT_NOTES: Final = FormatFeature("requests", "the note in a commit of a group
 GATEWAY_NOTES: Final = FormatFeature(
     "`__cluster` and its snapshots", "the sessions and recent forms of the dashboard", 8
 )
+STORE_MARKS: Final = FormatFeature(
+    "`__cluster` and its snapshots", "the note that remote storage has its mark", 8
+)
+REMOTE_ENDS: Final = FormatFeature(
+    "requests", "how far remote storage has the logs of a recovery", 8, is_passed_over=True
+)
+LACKING_BACKUPS: Final = FormatFeature(
+    "manifests of backups", "the records that remote storage had lost", 8, is_passed_over=True
+)
 RUNNING_STEPS: Final = FormatFeature("requests", "the steps that a workflow is running", 8)
 FULL_TOPICS: Final = FormatFeature("requests", "the notice that a topic is full of work", 8)
 OWN_MARKS: Final = FormatFeature(

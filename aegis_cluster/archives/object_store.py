@@ -47,6 +47,7 @@ _RESTORE_OBJECTS: Final = (
 )
 _BEYOND_END: Final = "status code: 416|InvalidRange|StartTooLarge"
 _NEVER_WRITTEN: Final = "aegis-no-such-object"
+_STAND_IN: Final = "another server answers in its place"
 _MISSING: Final = "NoSuchKey|BlobNotFound"
 _AGAIN: Final = "Run the command again when the store has recovered."
 _BUSY_CODES: Final = (
@@ -110,7 +111,10 @@ class ObjectStore:
                 after = found[-1].name if found else None
                 pages = iter(self._store.list(folder, offset=after, chunk_size=PAGE_ENTRIES))
             try:
-                return next(pages, [])
+                page: list[Any] = next(pages, [])
+                if not page:
+                    self._require_store(folder)
+                return page
             except self._errors:
                 pages = None
                 raise
@@ -120,21 +124,25 @@ class ObjectStore:
                 ArchiveEntry(item["path"], item["size"], item["last_modified"].timestamp())
                 for item in page
             )
-        self._confirm_list(folder)
         return iter(found)
 
     def folders(self, folder: str) -> list[str]:
-        listed = self._retried("read", lambda: self._store.list_with_delimiter(folder))
-        self._confirm_list(folder)
-        return [path.rstrip("/").rpartition("/")[2] for path in listed["common_prefixes"]]
+        def prefixes() -> list[str]:
+            listed: list[str] = self._store.list_with_delimiter(folder)["common_prefixes"]
+            self._require_store(folder)
+            return listed
 
-    def _confirm_list(self, folder: str) -> None:
-        """obstore takes a proxy's page with the status 200 for the end of a list."""
+        return [path.rstrip("/").rpartition("/")[2] for path in self._retried("read", prefixes)]
+
+    def _require_store(self, folder: str) -> None:
+        """Raise unless the store itself answers. obstore takes a proxy's page with the status 200
+        for the end of a list, or for the content of an object."""
         try:
             self._store.get(f"{folder}/{_NEVER_WRITTEN}".lstrip("/"))
-        except self._errors:
-            return
-        raise self._failed("read", _StoreFailure("another server answers in its place", _AGAIN))
+        except FileNotFoundError as error:
+            _require_proof(error)
+        else:
+            raise OSError(_STAND_IN)
 
     def read_range(self, name: str, start: int, size: int) -> bytes | None:
         def get() -> bytes | None:
@@ -153,7 +161,13 @@ class ObjectStore:
     def read(self, name: str) -> bytes | None:
         def get() -> bytes | None:
             try:
-                return bytes(self._store.get(name).bytes())
+                result = self._store.get(name)
+                is_text = re.search("text|json", result.attributes.get("Content-Type", ""))
+                data = bytes(result.bytes())
+                if is_text or re.match(rb"\s*<", data):
+                    self._require_store(name.rpartition("/")[0])
+                    return bytes(self._store.get(name).bytes())  # it may have come back in between
+                return data
             except FileNotFoundError as error:
                 _require_proof(error)
                 return None
@@ -288,6 +302,8 @@ def _failure_of(text: str) -> _StoreFailure:
         match = re.search(pattern, text)
         return match[1].rstrip(".") if match else ""
 
+    if text == _STAND_IN:
+        return _StoreFailure(text, _AGAIN, True)
     if "BadScheme" in text:
         return _StoreFailure(
             "the address has no TLS, which AWS_ALLOW_HTTP=true allows", _CHECK_ACCESS
@@ -319,7 +335,7 @@ def _failure_of(text: str) -> _StoreFailure:
     if status == "507" or "Quota" in code:
         return _StoreFailure(reason, FREE_SPACE)
     if status == "404" and not code:
-        return _StoreFailure("another server answers in its place (404)", _AGAIN, True)
+        return _StoreFailure(f"{_STAND_IN} (404)", _AGAIN, True)
     is_busy = re.fullmatch(r"408|429|5(?!01)\d\d", status)
     if is_busy or re.fullmatch(_BUSY_CODES, code):
         return _StoreFailure(f"{reason} ({status or code})", _AGAIN, True)

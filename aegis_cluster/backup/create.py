@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster import versions
 from aegis_cluster.backup.chunks import ChunkStore
 from aegis_cluster.backup.cut import CutCoordinator, ask_shard, decode_part
-from aegis_cluster.backup.log_copy import CutLost, FrameRunBuilder, LogCopy, LogDiverged
+from aegis_cluster.backup.log_copy import CutLost, FrameRunBuilder, LogCopy, LogDiverged, point_of
 from aegis_cluster.backup.manifest import (
     MANIFESTS,
     BackupChunk,
@@ -43,6 +43,7 @@ from aegis_cluster.errors import (
     CorruptLog,
     OffsetOutOfRange,
     RequestTimeout,
+    StorageFailed,
     TopicNotFound,
     UnsupportedVersion,
 )
@@ -80,7 +81,7 @@ async def create_backup(
     full: rely on no earlier backup.
     on_progress: gets the bytes that were read, and an estimate of all.
 
-    Raises `Refused`, `StorageFailed`.
+    Raises `Refused`, `StorageFailed`; `CorruptLog` after a backup that lacks a remote object.
     """
     cutter = CutCoordinator(cluster)
     await cluster.refresh([], cluster.deadline_in(timeout_s))
@@ -93,9 +94,21 @@ async def create_backup(
         async with cutter.pinning():
             copying = _Copying(cutter, chunks, copies, timeout_s, on_progress)
             cut, logs = await copying.run()
-        return await asyncio.to_thread(
-            _finish, archive, presence, cutter, cut, logs, chunks.written_bytes
+        lacking = [log for log in logs if log.log_id in copying.unreadable]
+        lacks = tuple(
+            f"the records of {log.name} before offset {log.begin.offset}" for log in lacking
         )
+        manifest = await asyncio.to_thread(
+            _finish, archive, presence, cutter, cut, logs, chunks.written_bytes, lacks
+        )
+    if lacking:
+        cause = copying.unreadable[lacking[0].log_id]
+        raise CorruptLog(
+            f"Backup {number_of(manifest.name)} was taken, but lacks {' and '.join(lacks)}."
+            f" {cause.message}",
+            backup=manifest.name,
+        ) from cause
+    return manifest
 
 
 def _earlier(archive: Archive, chunks: ChunkStore, cluster_id: str) -> dict[LogId, LogCopy]:
@@ -117,6 +130,7 @@ def _finish(
     cut: ConsistentCut,
     logs: list[SavedLog],
     written_bytes: int,
+    lacks: tuple[str, ...],
 ) -> Manifest:
     number = 1 + max(map(number_of, backup_names(archive)), default=0)
     name = f"{number:06}-{cutter.token[:8]}"
@@ -130,6 +144,7 @@ def _finish(
         written_bytes,
         logs,
         cutter.cluster.has_keys,
+        lacks,
     )
 
     def check_chunks() -> None:
@@ -140,7 +155,10 @@ def _finish(
                 f"No backup was taken: files were removed from {archive} meanwhile. Try again."
             )
 
-    archive.write(f"{MANIFESTS}/{name}", encode_manifest(manifest), check_chunks)
+    data = encode_manifest(manifest)
+    archive.write(f"{MANIFESTS}/{name}", data, check_chunks)
+    if archive.read(f"{MANIFESTS}/{name}") != data:  # a proxy may have answered for the store
+        raise StorageFailed(f"No backup was taken: {archive} has not kept its manifest. Try again.")
     return manifest
 
 
@@ -164,6 +182,8 @@ class _Copying:
         self._done_bytes = self._total_bytes = 0
         self._lost: str | None = None
         """Why the present cut cannot be completed."""
+        self.unreadable: dict[LogId, CorruptLog] = {}
+        """The logs whose copy begins after an object that remote storage has lost."""
 
     def _deadline(self) -> float:
         return self._cluster.deadline_in(self._timeout_s)
@@ -193,6 +213,7 @@ class _Copying:
         earlier = self._copies
         self._copies = {}
         self._lost = None
+        self.unreadable = {}
         self._total_bytes = self._done_bytes
         for log_id, (log, _) in cut.logs.items():
             copy = earlier[log_id].towards(log) if log_id in earlier else LogCopy.empty(log)
@@ -234,7 +255,17 @@ class _Copying:
             request = ReadFrames(
                 self._cutter.token, cut.number, log.log, runs.end.index + 1, log.end[0]
             )
-            reply = await self._ask_leader(log, request)
+            try:
+                reply = await self._ask_leader(log, request)
+            except CorruptLog as error:
+                if "resume_at" not in error.details:
+                    raise
+                index, term, chain, offset = error.details["resume_at"]
+                begin = point_of((index, term, bytes.fromhex(chain), offset))
+                copy = self._copies[log.log] = LogCopy(begin, doubtful_from=log.doubtful_from)
+                runs = FrameRunBuilder(copy, log)
+                self.unreadable[log.log] = error
+                continue
             data = bytes(buffer_at(reply.parts, 0, "frames"))
             # Up to this index, compaction has used nothing that came after the cut.
             trusted_to = read(CutFrames, reply.fields).trusted_to

@@ -97,7 +97,8 @@ class LogCopy:
         kept = LogCopy(begin, runs, None, self.compacted_to, cut.doubtful_from)
         is_before = kept.end.index < last.index or kept.end.chain == last.chain
         is_bloated = kept.size > 2 * cut.size + 4 * RUN_BYTES
-        if not is_before or is_bloated or not (runs or begin.chain == first.chain):
+        is_late = begin.index > first.index  # it has left out an object, which may be back
+        if not is_before or is_bloated or is_late or not (runs or begin.chain == first.chain):
             return LogCopy.empty(cut)
         if self.state is not None and begin.index <= self.state.state_index <= kept.end.index:
             kept.state = self.state

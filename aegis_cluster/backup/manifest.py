@@ -110,6 +110,7 @@ class Manifest(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True)
     written_bytes: the size of the chunks that it has added.
     logs: by id.
     had_keys: whether native clients needed a key pair; None in backups of release 0.3.
+    lacks: describes the records that were left out, because remote storage had lost an object.
     """
 
     name: str
@@ -120,6 +121,7 @@ class Manifest(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True)
     written_bytes: int
     logs: list[SavedLog]
     had_keys: bool | None = None
+    lacks: tuple[str, ...] = ()
 
     @property
     def size(self) -> int:

@@ -27,6 +27,7 @@ from aegis_cluster.errors import (
     Corruption,
     CorruptLog,
     PeerViolation,
+    StorageFailed,
     UnsupportedVersion,
 )
 from aegis_cluster.ids import origin_of
@@ -63,6 +64,17 @@ def choose(archive: Archive, wanted: str | int | None) -> list[str]:
     if not chosen:
         raise ConfigError(f"{archive} has no backup {wanted}. `aegis backup list` shows them all.")
     return chosen
+
+
+def require_backups(archive: Archive) -> list[str]:
+    """Return the names in an archive that has just had some. Raises `StorageFailed` without any,
+    because a file that is missing from an empty mount point proves nothing."""
+    if names := backup_names(archive):
+        return names
+    raise StorageFailed(
+        f"The backups in {archive} have all disappeared while they were read. Check that it is"
+        " mounted, and run the command again."
+    )
 
 
 def _spellings(name: str) -> tuple[str, str]:
@@ -155,6 +167,8 @@ class Backup:
         self.name = choose(archive, wanted)[-1]
         with self.checking():
             self.manifest = read_manifest(archive, self.name)
+        for lack in self.manifest.lacks:
+            logger.warning("Backup %s lacks %s.", number_of(self.name), lack)
 
     @contextmanager
     def reading(
@@ -222,7 +236,7 @@ class Backup:
 
     def _advice(self) -> str:
         """Name the backup before this one, of the same cluster."""
-        names = [n for n in backup_names(self.archive) if number_of(n) < number_of(self.name)]
+        names = [n for n in require_backups(self.archive) if number_of(n) < number_of(self.name)]
         clusters = clusters_of(self.archive, [*names, self.name])
         if self.name in clusters:
             names = [name for name in names if clusters.get(name) == clusters[self.name]]

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aegis_cluster.archives.archive import PARTIAL_SUFFIX
 from aegis_cluster.backup.manifest import CHUNKS, MANIFESTS, NAME, number_of
 from aegis_cluster.backup.presence import CREATING, DEAD_S, LOOK_S, REMOVING, ArchiveLockFile
-from aegis_cluster.backup.reader import backup_names, choose, read_manifests
+from aegis_cluster.backup.reader import backup_names, choose, read_manifests, require_backups
 from aegis_cluster.backup.verify import verify_backups
 from aegis_cluster.errors import BackupDamaged, CorruptLog, NotReady
 
@@ -93,13 +93,14 @@ def plan_prune(archive: Archive, keep: int, verifier: Verifier | None = None) ->
     for name, manifest in read_manifests(archive, backup_names(archive)[::-1]):
         if isinstance(manifest, CorruptLog):
             raise _damaged(archive, name, manifest.message)
-        counts[manifest.cluster_id] += 1
-        newest.setdefault(manifest.cluster_id, name)
-        if counts[manifest.cluster_id] > keep:
+        if counts[manifest.cluster_id] >= keep:
             verifier.require_whole(newest[manifest.cluster_id])
             plan.removed.insert(0, name)
             continue
         plan.kept.insert(0, name)
+        if not manifest.lacks:  # or an older one may have the only copy of some records
+            counts[manifest.cluster_id] += 1
+            newest.setdefault(manifest.cluster_id, name)
         for chunk in manifest.chunks():
             if sizes.get(chunk.path) != chunk.size:
                 raise _damaged(archive, name, "a file of it is missing or cut off")
@@ -150,6 +151,9 @@ async def remove(
         for _ in range(ATTEMPTS):
             await _wait_for_exclusive_access(archive, presence)
             plan = await asyncio.to_thread(make_plan, archive)
+            # A plan from an empty mount point would take every file for unused.
+            if {*await asyncio.to_thread(backup_names, archive)} - {*plan.removed} != {*plan.kept}:
+                continue
             await asyncio.to_thread(archive.delete, *(f"{MANIFESTS}/{n}" for n in plan.removed))
             removed += [name for name in plan.removed if name not in removed]
             with suppress(_Outdated):
@@ -205,6 +209,7 @@ async def _wait_for_exclusive_access(archive: Archive, presence: ArchiveLockFile
 
 
 def _damaged(archive: Archive, name: str, why: str) -> BackupDamaged:
+    require_backups(archive)
     return BackupDamaged(
         f"Nothing was removed, because backup {number_of(name)} is damaged: {why.rstrip('.')}. Take"
         " a new one with `aegis backup create --full`, and remove this one with"

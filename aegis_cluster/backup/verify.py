@@ -6,15 +6,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from aegis_cluster.backup.manifest import MANIFESTS, decode_slices
+from aegis_cluster.backup.manifest import decode_slices
 from aegis_cluster.backup.read_ahead import ReadAhead
-from aegis_cluster.backup.reader import choose, read_chunk, read_manifest, read_run
+from aegis_cluster.backup.reader import choose, read_chunk, read_manifest, read_run, require_backups
 from aegis_cluster.broker.replica.snapshots import decode_transfer_header
 from aegis_cluster.errors import Corruption, PeerViolation
 
 if TYPE_CHECKING:
     from aegis_cluster.archives.archive import Archive, ArchiveSource
-    from aegis_cluster.backup.manifest import BackupChunk, Manifest, SavedLog
+    from aegis_cluster.backup.manifest import BackupChunk, SavedLog
 
 
 def verify_backups(
@@ -36,12 +36,14 @@ def verify_backups(
     reading = _Verification(ahead, sum(sizes.values()), on_progress)
     verdicts = {}
     for name in names:
-        try:
-            damage = reading.damage_of(read_manifest(archive, name))
-        except Corruption as error:
-            damage = error.message
-        if damage is None or archive.read(f"{MANIFESTS}/{name}") is not None:
-            verdicts[name] = damage  # the others were deleted meanwhile
+        damage = reading.damage_of(name)
+        if damage is not None:
+            if name not in require_backups(archive):
+                continue  # it was deleted meanwhile
+            damage = reading.damage_of(name)  # the archive may have been away
+        verdicts[name] = damage
+    if not verdicts:
+        choose(archive, wanted)
     return verdicts
 
 
@@ -55,13 +57,17 @@ class _Verification:
         self._on_progress = on_progress
         self._sound: set[BackupChunk] = set()
 
-    def damage_of(self, manifest: Manifest) -> str | None:
+    def damage_of(self, name: str) -> str | None:
+        try:
+            manifest = read_manifest(self._archive, name)
+        except Corruption as error:
+            return error.message
         for log in manifest.logs:
             try:
                 self._check(log)
             except (Corruption, PeerViolation) as error:
                 return f"{log.name}: {error.message}"
-        return None
+        return f"it lacks {' and '.join(manifest.lacks)}" if manifest.lacks else None
 
     def _check(self, log: SavedLog) -> None:
         decode_transfer_header(log.state.package)

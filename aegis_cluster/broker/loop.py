@@ -77,7 +77,7 @@ class ShardLoop:
     compact: makes one pass of compaction, in a helper thread.
     note_release: stores the release that the node has irreversibly upgraded to. Like `store_book`,
         which stores the nodes' addresses, it runs in a helper thread.
-    remote_storage: the cluster's, if the node has that setting.
+    remote_storage: opens the cluster's, if the node has that setting.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class ShardLoop:
         compact: Callable[[ShardStore, CompactionJob], CompactionResult | None] = compact_here,
         note_release: Callable[[int], None],
         store_book: Callable[[AddressBook], None] = lambda _: None,
-        remote_storage: Archive | None = None,
+        remote_storage: Callable[[], Archive] | None = None,
     ) -> None:
         self._compact_pass = compact
         self._store = store

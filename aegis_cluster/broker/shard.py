@@ -49,6 +49,7 @@ from aegis_cluster.broker.maintenance.replay_budget import ReplayBudget
 from aegis_cluster.broker.maintenance.retention import Retention
 from aegis_cluster.broker.maintenance.scrub import Scrub
 from aegis_cluster.broker.maintenance.settling import CompactionAgreement
+from aegis_cluster.broker.maintenance.store_mark import StoreMarking
 from aegis_cluster.broker.metadata import initial_members
 from aegis_cluster.broker.metadata.addresses import AddressKeeper
 from aegis_cluster.broker.metadata.controller import Controller
@@ -300,15 +301,18 @@ class Shard:
         self.events = EventRequests(env, clients, self.admission.admit)
         self.event_tables = TableMaintenance(env)
         self.backups = Backups(env, self.manager, clients, controller, remote_reads)
-        InventoryRequests(env, lambda: metadata.is_fresh and not self.backend.waiting())
+        InventoryRequests(
+            env, remote_store, lambda: metadata.is_fresh and not self.backend.waiting()
+        )
         RecoveryRequests(env, controller, self.manager, copies)
-        Takeovers(env, metadata, copies)  # recoveries from a lost majority
+        Takeovers(env, metadata, copies, remote_store)  # recoveries from a lost majority
         HangingTransactions(env)  # ends the transactions that such recoveries leave open
         self.retention = Retention(env, remote_reads)
         remote_writers = None
         if remote is not None:
             remote_writers = RemoteWriters(env, remote_store, rng)
             DeletedLogs(env, remote_store)
+            StoreMarking(env, remote_store, controller)
         CacheBudget(env, self.producer_memory, self.event_tables.budget)
         IdleEviction(env, (clients, self.peer_api))
         self.scrub = Scrub(env)

@@ -293,6 +293,13 @@ class NoteFailedBackup(Command, frozen=True, tag="note_failed_backup"):
     version = 6
 
 
+class SetStoreMark(Command, frozen=True, tag="set_store_mark"):
+    """Records the cluster id for which remote storage has a mark, or none."""
+
+    cluster_id: str
+    version = 8
+
+
 _KINDS: Final = {kind.__struct_config__.tag: kind for kind in Command.__subclasses__()}
 _STORED_AS: Final[dict[type, Any]] = {
     NodeInfo: descriptions.node_to_fields,

@@ -49,6 +49,7 @@ from aegis_cluster.cluster.metadata import (
     SetNodeState,
     SetQuotas,
     SetRebalancing,
+    SetStoreMark,
     SetUser,
 )
 from aegis_cluster.cluster.stored_fields import (
@@ -148,6 +149,8 @@ class MetadataTable:
     following: dict[str, None] = stored({}, "following", _NAMES, is_restored=False)
     """The topics that get more replicas as nodes are added; see `following`."""
     notes: dict[str, Note] = stored({}, "notes", pairs(Note), is_restored=False)
+    store_mark: str = stored("", "store_mark", is_restored=False)
+    """The cluster id for which remote storage has a mark. A copy of the cluster has another id."""
 
     # These are computed from the topics.
     _by_log: dict[LogId, tuple[str, int]] = stored({}, None, is_restored=False)
@@ -199,6 +202,8 @@ class MetadataTable:
             case SetLastBackup(time_ms):
                 self.last_backup_ms = time_ms
                 self.failed_backups = 0
+            case SetStoreMark(cluster_id):
+                self.store_mark = cluster_id
             case NoteFailedBackup():
                 self.failed_backups += 1
             case DeleteTopic(name, epoch_base):

@@ -71,6 +71,8 @@ class Survivors:
         """The index of the metadata in each node's first shard."""
         self.logs: defaultdict[LogId, list[NodeReplica]] = defaultdict(list)
         self.positions: defaultdict[LogId, int] = defaultdict(int)
+        self.remote_ends: dict[LogId, int | None] = {}
+        """How far remote storage has each log that may lose records; None if it has not said."""
         self.is_ready = True
         for info, shards in inventories:
             self.nodes[info.member] = info
@@ -149,8 +151,9 @@ class RecoveryStep(NamedTuple):
 
     choice: the replica to go on from, with the new term and the next offset.
     end_offset, time_ms: of the chosen replica; see `ReplicaInventory`.
-    is_empty: no replica with an entry is left.
+    is_empty: no replica with an entry is left, and nothing in remote storage.
     missing: the members that have no intact replica that answers.
+    is_remote: remote storage has more than any replica, and `end_offset` is its end.
     """
 
     name: TopicPartition
@@ -159,6 +162,7 @@ class RecoveryStep(NamedTuple):
     time_ms: int
     is_empty: bool
     missing: tuple[Member, ...]
+    is_remote: bool = False
 
 
 @dataclass(slots=True)
@@ -168,6 +172,7 @@ class RecoveryPlan:
     table, source: the newest cluster metadata, and the node that has it.
     start: how the metadata log goes on, if it has lost its majority.
     left: partitions without a majority that cannot go on, each with the reason.
+    store_error: why remote storage has not said what it has.
     forgotten: replicas of topics that the surviving metadata does not have.
     """
 
@@ -177,6 +182,7 @@ class RecoveryPlan:
     start: NewStart | None = None
     steps: list[RecoveryStep] = field(default_factory=list)
     left: list[tuple[TopicPartition, str]] = field(default_factory=list)
+    store_error: str = ""
     forgotten: list[TopicPartition] = field(default_factory=list)
 
     @property
@@ -258,12 +264,19 @@ def _add(
     )
     is_damaged = any(not replica.is_intact and replica.last_index for _, replica in held)
     is_needed = has_no_choice or is_internal_topic(name.topic) or (plan.start and not is_damaged)
-    if is_empty and not (wishes.allows_empty or is_needed):
+    remote_end = survivors.remote_ends.get(log_id, 0)
+    if remote_end is None:
+        plan.left.append((name, "remote"))
+        return
+    if is_empty and not (wishes.allows_empty or is_needed or (remote_end and not is_damaged)):
         plan.left.append((name, "damaged" if is_damaged else "empty"))
         return
     last = table.recoveries.get(log_id)
     term = Term(max(survivors.term(log_id), last.term if last else 0) + TERM_LEAP)
     end, time_ms = (0, 0) if best is None else (best.replica.end_offset, best.replica.time_ms)
+    is_remote = remote_end > end
+    if is_remote:
+        end, time_ms = remote_end, 0
     may_lose = not survivors.has_all(log_id, partition.replicas)
     reached = max(survivors.positions[log_id], last.next_offset if last else 0)
     reached = max([reached, *(each.end_offset for _, each in held if each.is_incomplete)])
@@ -275,7 +288,20 @@ def _add(
     intact = {holder for holder, replica in held if replica.is_intact and replica.last_index}
     members = partition.replicas if best is None else best.replica.voters
     missing = tuple(other for other in members if other not in intact)
-    plan.steps.append(RecoveryStep(name, choice, end, time_ms, is_empty, missing))
+    is_lost = is_empty and not is_remote
+    plan.steps.append(RecoveryStep(name, choice, end, time_ms, is_lost, missing, is_remote))
+
+
+def tiered_at_risk(plan: RecoveryPlan) -> list[LogId]:
+    """Return the logs of which remote storage may have more than the plan knows."""
+    names = [step.name for step in plan.steps if step.choice.may_lose]
+    names += [name for name, _ in plan.left]
+    topics = plan.table.topics
+    return [
+        topics[name.topic].partitions[name.partition].log_id
+        for name in names
+        if topics[name.topic].settings.was_tiered
+    ]
 
 
 def _empty_member(plan: RecoveryPlan, partition: PartitionInfo) -> Member | None:

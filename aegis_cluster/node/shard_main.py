@@ -18,7 +18,7 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -160,7 +160,7 @@ def open_shard(
         store_book=(lambda _: None)
         if embedded
         else partial(write_address_book, store.disk, config.data),
-        remote_storage=_open_remote_storage(config),
+        remote_storage=_remote_storage_opener(config.remote_storage),
     )
     after_workers.callback(loop.shard.events.close)
     after_workers.callback(loop.shard.later.close)
@@ -168,12 +168,24 @@ def open_shard(
     return loop, workers
 
 
-def _open_remote_storage(config: NodeConfig) -> Archive | None:
-    if config.remote_storage is None:
+def _remote_storage_opener(location: str | None) -> Callable[[], Archive] | None:
+    """Raises `ConfigError` for a wrong setting."""
+    if location is None:
         return None
-    from aegis_cluster.archives.marked_store import MarkedStore
+    from aegis_cluster.archives.location import open_archive
 
-    return MarkedStore(config.remote_storage, config.data)
+    @cache
+    def open_store() -> Archive:
+        archive = open_archive(location, must_exist=True)
+        archive.stop_retries()  # the shard has its own, and reports each failure
+        return archive
+
+    try:
+        open_store()
+    except ConfigError as error:
+        if error.details.get("key") != "AWS_PROFILE":  # whose login may only be away
+            raise
+    return open_store
 
 
 def listeners_of(config: NodeConfig) -> tuple[descriptions.Listener, ...]:

@@ -51,6 +51,7 @@ def store(monkeypatch):
                 self.rfile.read(1)  # until the client gives up
                 return
             body = f"<Error><Code>{code}</Code><Message>{code}</Message></Error>".encode()
+            body = body if code else b"content"
             self.send_response(status)
             self.send_header("Content-Length", str(len(body) + (code == "cut")))
             self.send_header("ETag", '"1"')

@@ -184,8 +184,8 @@ def test_backups_are_ordered_and_chosen_by_their_numbers():
         choose(archive, 9)
     with pytest.raises(BackupDamaged, match="`--backup 999999`"):
         Backup(archive)
-    archive.read = lambda _: None  # they are deleted meanwhile
-    assert verify_backups(archive) == {}
+    archive.read = lambda _: archive.delete(*(f"backups/{name}" for name in names[:3]))  # meanwhile
+    assert list(verify_backups(archive)) == names[3:]
 
 
 @pytest.mark.parametrize("killed", ["create", "remove"])

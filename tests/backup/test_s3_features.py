@@ -102,6 +102,7 @@ def test_a_throttled_listing_resumes_if_the_store_lists_in_order(s3, is_sorted, 
         ((404, b"404 page not found"), lambda archive: archive.read_range("chunks/1", 0, 1)),
         ((200, b"<html>Back soon</html>"), lambda archive: list(archive.entries("chunks"))),
         ((200, b"<html>Back soon</html>"), lambda archive: archive.folders("chunks")),
+        ((200, b"<html>Back soon</html>"), lambda archive: archive.read("chunks/1")),
     ],
 )
 def test_only_the_store_itself_can_say_that_something_is_missing(s3, proxy, call):

@@ -40,6 +40,7 @@ from aegis_cluster.cluster.metadata import (
     SetNodeState,
     SetQuotas,
     SetRebalancing,
+    SetStoreMark,
     SetUser,
 )
 from aegis_cluster.ids import LogId, Member, NodeId, ProducerId
@@ -170,6 +171,7 @@ STORED_FIELDS = [
         [8, "change_notes", [["3f", "ann", b"x", 2]], ["4a"]],
     ),
     (SetFollowing(("t",), True), [8, "set_following", ["t"], True]),
+    (SetStoreMark("3f"), [8, "set_store_mark", "3f"]),
     (SetRebalancing(True), [3, "set_rebalancing", True]),
     (SetMoveRate(1_000), [3, "set_move_rate", 1_000]),
 ]

@@ -57,10 +57,11 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.transport import PeerKey
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.replicas import ReplicaManager
-    from aegis_cluster.broker.replica.state import StateLoader
+    from aegis_cluster.broker.replica.state import PartitionState, StateLoader
     from aegis_cluster.ids import Member
     from aegis_cluster.raft.messages import InstallSnapshot
     from aegis_cluster.storage.journal.tickets import PendingSnapshot
+    from aegis_cluster.storage.types import LogPoint
 
 CAPTURE_MS: Final = 10_000
 """A capture is dropped if nobody has requested a chunk for this time."""
@@ -409,17 +410,25 @@ class SnapshotCopies:
         The first call cuts the log, and only the second makes the replica intact. Otherwise a crash
         could leave the old frames with the empty state.
         """
+        is_empty = not partition.log.last_index
+        members = Membership.of(self._env.metadata.initial_members_of(partition.log_id))
+        body = SnapshotBody(LOG_BEGIN.index, 0, members, rebuilding=not is_empty)
+        self.start_at(partition, LOG_BEGIN, body, self.empty_state(partition))
+
+    def empty_state(self, partition: Partition) -> PartitionState:
+        return self._replicas.state_of(partition.name)
+
+    def start_at(
+        self, partition: Partition, point: LogPoint, body: SnapshotBody, state: PartitionState
+    ) -> None:
+        """Try to replace a replica by one without frames, which begins at a point of its log."""
         log_id = partition.log_id
         env = self._env
         if log_id in self._installing or partition.log.is_being_replaced:
             return
         self._installing.add(log_id)
-        is_empty = not partition.log.last_index
-        members = Membership.of(env.metadata.initial_members_of(log_id))
-        body = SnapshotBody(LOG_BEGIN.index, 0, members, rebuilding=not is_empty).to_values()
-        ticket = env.store.snapshots.begin_install(log_id, LOG_BEGIN, body)
-        slices = enumerate(self._replicas.state_of(partition.name).slices())
-        blocks = [encode_slice(log_id, number, data) for number, data in slices]
+        ticket = env.store.snapshots.begin_install(log_id, point, body.to_values())
+        blocks = [encode_slice(log_id, number, data) for number, data in enumerate(state.slices())]
 
         def written(has_space: bool) -> None:
             self._installing.discard(log_id)

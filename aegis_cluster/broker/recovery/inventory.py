@@ -18,8 +18,11 @@ from aegis_cluster.broker.replica.integrity import COPYING_AS_NEW_MEMBER
 from aegis_cluster.broker.replica.replicas import REBUILD_INTERRUPTED, REPLICA_REMOVED
 from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.broker.subscriptions.table import SubscriptionStateMachine
+from aegis_cluster.broker.tiering.history import SEARCHING, find_objects
+from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
 from aegis_cluster.storage.files.checked_file import pack_body
+from aegis_cluster.storage.objects.log_objects import folder_of
 from aegis_cluster.wire.batch import batch_header
 from aegis_cluster.wire.descriptions import node_to_fields
 from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
@@ -30,6 +33,8 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.replica.state_machine import StateMachine
+    from aegis_cluster.broker.tiering.marked_store import MarkedStore
+    from aegis_cluster.broker.tiering.store import RemoteStore
     from aegis_cluster.cluster.metadata_table import MetadataTable
 
 POSITIONS_PER_LIST: Final = 10_000
@@ -43,6 +48,7 @@ class InventoryRequests:
     """
 
     env: Environment
+    store: RemoteStore
     is_ready: Callable[[], bool]
 
     def __post_init__(self) -> None:
@@ -50,6 +56,9 @@ class InventoryRequests:
 
     def _answer(self, exchange: Exchange, request: AskInventory) -> None:
         env = self.env
+        if request.remote_log is not None:
+            self._answer_remote_end(exchange, request.remote_log)
+            return
         packed = b""
         if request.with_table:
             table = whole_table(env).copy()
@@ -74,6 +83,25 @@ class InventoryRequests:
                 positions=[rows[start : start + size] for start in range(0, len(rows), size)],
             )
         )
+
+    def _answer_remote_end(self, exchange: Exchange, log_id: LogId) -> None:
+        env = self.env
+        folder = folder_of(env.context.cluster_id, log_id)
+
+        def search(store: MarkedStore) -> int:
+            return next((stored.end.offset for stored in find_objects(store, folder, log_id)), 0)
+
+        def answer(end: int | AegisError) -> None:
+            if isinstance(end, AegisError):
+                exchange.refuse(end)
+            else:
+                node = node_to_fields(env.context.node_info)
+                exchange.reply(ShardInventory(node, env.metadata.index, True, [], b"", [], end))
+
+        if self.store.may_have_objects:
+            self.store.request(SEARCHING, search, answer)
+        else:
+            answer(0)
 
 
 def is_intact(partition: Partition) -> bool:

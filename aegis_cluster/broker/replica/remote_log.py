@@ -8,7 +8,7 @@ takes the place of the objects that it lists, or the reverse. So the list stays 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgpack
@@ -112,6 +112,12 @@ class RemoteLog:
         if change.writer:
             writer = Writer(change.writer, header.term, header.index)
             self.writers = (*self.writers, writer)[-WRITERS_MAX:]
+
+    def adopt(self, cluster_id: str, objects: Sequence[RemoteObject], writer: Writer) -> None:
+        """Replace the list by one that was found in the store, with no record left local."""
+        end = objects[-1].end
+        start = max(self.start, objects[0].begin.offset)
+        self._load((cluster_id, end.index, start, end.offset, tuple(objects), (writer,)))
 
     def apply_log_start(self, start: RecordOffset) -> None:
         """Keep the start, because its frame may leave the replicas before the records do."""

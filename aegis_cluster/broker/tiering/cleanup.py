@@ -121,11 +121,6 @@ class WriterHistory(NamedTuple):
         return False
 
 
-def may_be_only_copy(name: str, lost_term: int) -> bool:
-    """Whether an object is from before a recovery in this term, which has lost the list of them."""
-    return (author := author_of(name)) is not None and author.term < lost_term
-
-
 def split_by_history(names: Sequence[str], history: WriterHistory) -> tuple[list[str], list[str]]:
     """Return the objects of this history, and those of others. Other files are left out."""
     own: list[str] = []

@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.broker.tiering.cache import Load, Loading, RemoteCache
-from aegis_cluster.broker.tiering.store import read_index, read_range
+from aegis_cluster.broker.tiering.store import read_index, read_range, resume_at
 from aegis_cluster.errors import (
     AegisError,
     Corruption,
@@ -90,7 +90,7 @@ class RemoteReads:
         """Return at least one frame, from that with this offset on."""
         place = self._first(partition, lambda part: part.end.offset > offset)
         if place is None or place.block.begin.offset > offset:
-            raise _unlisted(partition, f"offset {offset}")
+            raise _unlisted(partition, f"offset {offset}", place)
         frames, end = self._frames_of(partition, place).from_offset(offset, bytes_max)
         if end == place.block.end.offset:
             self.cache.finished_with(_block_load(partition, place))
@@ -100,7 +100,7 @@ class RemoteReads:
         """Return at least one frame of a range, for a backup."""
         place = self._first(partition, lambda part: part.end.index >= first)
         if place is None or place.block.begin.index >= first:
-            raise _unlisted(partition, f"frame {first}")
+            raise _unlisted(partition, f"frame {first}", place)
         frames = self._frames_of(partition, place).from_index(first, last)
         self.cache.finished_with(_block_load(partition, place))
         return frames.data
@@ -275,10 +275,12 @@ def _read_block(
     return frames, frames.memory_bytes
 
 
-def _unlisted(partition: Partition, what: str) -> CorruptLog:
+def _unlisted(partition: Partition, what: str, following: _Place | None) -> CorruptLog:
+    point = partition.log.begin if following is None else following.block.begin
     return CorruptLog(
         f"No object in remote storage has {what} of {partition.name}, because a recovery from a"
-        " lost majority has given up the list of them. Restore the topic from a backup, or let"
-        f" readers continue at offset {partition.local_start_offset}.",
+        " lost majority has not found it. Restore the topic from a backup, or let readers continue"
+        f" at offset {point.offset}.",
         object="",
+        resume_at=resume_at(point),
     )

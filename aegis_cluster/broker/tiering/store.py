@@ -8,10 +8,19 @@ from __future__ import annotations
 import itertools
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from aegis_cluster.basics.quantities import duration_text
-from aegis_cluster.errors import AegisError, Corruption, CorruptLog, NotReady, StorageFailed
+from aegis_cluster.broker.tiering.marked_store import MarkedStore
+from aegis_cluster.errors import (
+    AegisError,
+    ConfigError,
+    Corruption,
+    CorruptLog,
+    NotReady,
+    StorageFailed,
+)
 from aegis_cluster.ids import METADATA_LOG
 from aegis_cluster.storage.objects.log_objects import decode_index
 from aegis_cluster.wire.messages.records import REMOTE_PROBLEM
@@ -22,6 +31,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.integrity import RunInThread
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.storage.objects.log_objects import ObjectIndex, RemoteObject
+    from aegis_cluster.storage.types import LogPoint
 
 T = TypeVar("T")
 
@@ -30,14 +40,18 @@ REPORT_AFTER_MS: Final = 5_000
 SLOW_MS: Final = 15_000
 FORGET_MS: Final = 120_000
 """A failure that no request has repeated for this time is no longer reported."""
+WITNESSES: Final = 4
 
 log = logging.getLogger(__name__)
 
 
 class RemoteAccess(NamedTuple):
-    """The store, and a way to run a blocking job at once, beside all others."""
+    """The store, and a way to run a blocking job at once, beside all others.
 
-    archive: Archive
+    open: raises `ConfigError` while it cannot log in.
+    """
+
+    open: Callable[[], Archive]
     run: RunInThread
 
 
@@ -71,8 +85,21 @@ class RemoteStore:
         assert self._access is not None
         self._access.run(job, done)
 
+    @property
+    def is_marked(self) -> bool:
+        """Whether the metadata says that the store has this cluster's mark."""
+        return self._env.metadata.store_mark == self._env.context.cluster_id
+
+    @property
+    def may_have_objects(self) -> bool:
+        return self._access is not None or self.is_marked
+
+    def _witnesses(self) -> list[str]:
+        lists = (partition.state.remote.objects for partition in self._env.partitions.values())
+        return [objects[-1].name for objects in itertools.islice(filter(None, lists), WITNESSES)]
+
     def request(
-        self, purpose: str, job: Callable[[Archive], T], done: Callable[[T | AegisError], None]
+        self, purpose: str, job: Callable[[MarkedStore], T], done: Callable[[T | AegisError], None]
     ) -> None:
         """Run a job with the store. `done` gets its result, `NotReady` if the store has failed, or
         the job's `Corruption`.
@@ -85,13 +112,17 @@ class RemoteStore:
             return
         number = next(self._numbers)
         self._started_ms[number] = self._env.now_ms
+        cluster_id = self._env.context.cluster_id
+        is_marked = self.is_marked
+        witnesses = [] if is_marked else self._witnesses()
 
         def attempt() -> T | AegisError:
             try:
-                return job(access.archive)
+                store = MarkedStore(access.open(), cluster_id, is_marked, witnesses)
+                return store.proven(partial(job, store))
             except Corruption as error:
                 return error
-            except StorageFailed as error:
+            except (StorageFailed, ConfigError) as error:
                 return self._unavailable(purpose, error)
 
         def finish(result: T | AegisError) -> None:
@@ -114,9 +145,10 @@ class RemoteStore:
             object=stored.name,
             topic=partition.name.topic,
             partition=partition.name.partition,
+            resume_at=resume_at(stored.end),
         )
 
-    def _unavailable(self, purpose: str, error: StorageFailed) -> NotReady:
+    def _unavailable(self, purpose: str, error: AegisError) -> NotReady:
         reason = error.details.get("reason", error.message)
         message = f"{self._env.context.name} cannot {purpose} in {self}: {reason}."
         return NotReady(f"{message} {error.details.get('advice', '')}".strip(), remote_storage=True)
@@ -162,6 +194,11 @@ class RemoteStore:
             waited = duration_text(waited_ms // 1_000 * 1_000)
             problems.append(problem(f"A request to {self} has had no answer for {waited}."))
         return problems
+
+
+def resume_at(point: LogPoint) -> list[Any]:
+    """Return the detail of an error that tells a backup where the readable frames go on."""
+    return [point.index, point.term, point.chain.hex(), point.offset]
 
 
 def problem(why: str, topic: str = "") -> dict[str, Any]:

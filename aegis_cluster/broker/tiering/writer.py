@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.broker.tiering.store import RemoteStore
-    from aegis_cluster.cluster.metadata import Recovery
     from aegis_cluster.storage.types import LogPoint
     from aegis_cluster.wire.descriptions import TopicSettings
 
@@ -265,19 +264,10 @@ class RemoteWriter:
             self._store.note_failure(f"clean {self.partition.name}", error)
             self._deleted(error)
             return
-        if recovery is not None and self._keeps_lost_history(recovery):
-            own = [name for name in own if not cleanup.may_be_only_copy(name, recovery.term)]
         if len(own) > cleanup.DELETES_MAX:
             self._want_cleanup()
         names = own[: cleanup.DELETES_MAX]
         self._store.request(CLEANING, lambda archive: archive.delete(*names), self._deleted)
-
-    def _keeps_lost_history(self, recovery: Recovery) -> bool:
-        """Whether retention would still keep the records that a recovery has given up."""
-        topic = self._env.topic_of(self.partition.log_id)
-        kept_ms = topic.settings.retention_ms if topic else None
-        is_over = kept_ms is not None and recovery.data_loss_ms < self.partition.time.ago(kept_ms)
-        return bool(recovery.data_loss_ms) and not is_over
 
     def _deleted(self, error: AegisError | None) -> None:
         if error is not None:

@@ -32,6 +32,8 @@ _LEFT: Final = {
     " again without its records.",
     "damaged": "has only damaged replicas. Stop their nodes to save records with `aegis log"
     " salvage`; then --allow-empty lets it begin again on another node (`aegis node add`).",
+    "remote": "waits for remote storage, which may have records that no replica has. Run the"
+    " command again when that answers.",
 }
 
 
@@ -50,6 +52,7 @@ def as_json(plan: RecoveryPlan, *, done: bool) -> dict[str, Any]:
                 "missing": [_name(plan, member) for member in step.missing],
                 "may_lose": step.choice.may_lose,
                 "empty": step.is_empty,
+                "from_remote_storage": step.is_remote,
                 "end_offset": step.end_offset,
                 "next_offset": step.choice.next_offset,
                 "known_until_ms": step.time_ms or None,
@@ -88,6 +91,8 @@ def about_left(plan: RecoveryPlan) -> Iterator[str]:
     yield from (f"{name} {_LEFT[why]}" for name, why in plan.left[:LINES_MAX])
     if len(plan.left) > LINES_MAX:
         yield f"{len(plan.left) - LINES_MAX:,} more are left like these; --json lists them."
+    if plan.store_error:
+        yield plan.store_error
 
 
 def afterwards(plan: RecoveryPlan) -> Iterator[str]:
@@ -125,6 +130,11 @@ def _about(plan: RecoveryPlan, step: RecoveryStep) -> str:
     choice = step.choice
     if step.is_empty:
         text = f"{step.name} begins again on {node}: ALL of its records are lost."
+    elif step.is_remote:
+        text = (
+            f"{step.name} goes on from remote storage, on {node}. Records from offset"
+            f" {step.end_offset} on were not uploaded, and are lost if there were any."
+        )
     elif choice.may_lose:
         missing = join_names(_name(plan, member) for member in step.missing) or "other nodes"
         time = datetime.fromtimestamp(step.time_ms / 1000, UTC)

@@ -13,7 +13,13 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.client.connection.failures import is_undecided
 from aegis_cluster.cluster.metadata_table import TableLoader
-from aegis_cluster.cluster.recovery_plan import RecoveryOptions, RecoveryPlan, Survivors, make_plan
+from aegis_cluster.cluster.recovery_plan import (
+    RecoveryOptions,
+    RecoveryPlan,
+    Survivors,
+    make_plan,
+    tiered_at_risk,
+)
 from aegis_cluster.errors import (
     AegisError,
     CorruptLog,
@@ -103,9 +109,12 @@ class RecoveryRun:
                 " recovered. Start the missing nodes, or if they are permanently lost, run `aegis"
                 " cluster recover`."
             )
-        if plan.steps:  # this reads all committed offsets, so only now
+        tiered = tiered_at_risk(plan)
+        if plan.steps or tiered:  # this reads all committed offsets, so only now
             survivors = await self._ask_survivors(self._alive, AskInventory(with_positions=True))
+            store_error = await self._ask_remote_ends(survivors, source, tiered)
             plan = make_plan(table, survivors, source, wishes)
+            plan.store_error = store_error
         terms = [step.choice.term for step in plan.steps] + [plan.start.term if plan.start else 0]
         if max(terms) > TERM_MAX:
             raise Refused("A partition was recovered too often; copy its records to a new topic.")
@@ -167,6 +176,20 @@ class RecoveryRun:
             raise NotReady(
                 f"The node at {endpoint} has stopped answering. Run the command again."
             ) from error
+
+    async def _ask_remote_ends(self, survivors: Survivors, node: Member, logs: list[LogId]) -> str:
+        """Fill `remote_ends`. Returns why the store has failed, or an empty text."""
+        cluster = self._cluster
+        endpoint = cluster.metadata.routes.control(survivors.nodes[node])
+        survivors.remote_ends = dict.fromkeys(logs)
+        for log_id in logs:
+            deadline = min(self._deadline, cluster.deadline(ANSWER_S))
+            try:
+                answer = await cluster.ask(endpoint, AskInventory(remote_log=log_id), deadline)
+            except (NotReady, OutcomeUnknown, RequestTimeout) as error:
+                return error.message
+            survivors.remote_ends[log_id] = answer.remote_end or 0
+        return ""
 
     async def _newest_table(self, survivors: Survivors) -> tuple[Member, MetadataTable]:
         source = survivors.with_newest_table()

@@ -151,6 +151,12 @@ def _separate(
         f"This is a copy of {original}, so it is a cluster of its own from now on, with the id"
         f" {new}. To move data instead, leave nothing at the old place before you start it."
     )
+    if place := configs[0].remote_storage:
+        notify(
+            f"Its old records of tiered topics stay the original's objects in {place}/{old}, and"
+            " are lost when the original deletes them. Give this copy its own copy of the store, or"
+            " restore a backup instead."
+        )
 
 
 def _copy_id(old: str, config: NodeConfig) -> str:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_MAGIC: Final = b"AEGISCHK"
+MAGIC: Final = b"AEGISCHK"
 _FORMAT: Final = versions.CHECKED_FILES.newest
 _HEAD: Final = struct.Struct("<8sHHI")
 _COVERED: Final = struct.Struct("<Q16s")
@@ -64,7 +64,7 @@ def encode_checked(*, kind: str, version: int, body: Any) -> bytes:
     packed = pack_body(body)
     covered = _COVERED.pack(len(packed), name) + packed
     crc = crc32c(_VERSION.pack(_FORMAT, version) + covered)
-    return _HEAD.pack(_MAGIC, _FORMAT, version, crc) + covered
+    return _HEAD.pack(MAGIC, _FORMAT, version, crc) + covered
 
 
 def decode_checked(data: bytes, *, kind: str, path: str = "") -> tuple[int, Any]:
@@ -81,7 +81,7 @@ def decode_block(data: bytes, position: int, *, kind: str, path: str = "") -> tu
     if len(data) < start + _COVERED.size:
         raise CorruptLog(f"{path}: too short for a checked file", path=path, have=len(data))
     magic, format_version, version, crc = _HEAD.unpack_from(data, position)
-    if magic != _MAGIC or format_version != _FORMAT:
+    if magic != MAGIC or format_version != _FORMAT:
         raise CorruptLog(f"{path}: not a checked file of format {_FORMAT}", path=path)
     size, name = _COVERED.unpack_from(data, start)
     end = start + _COVERED.size + size

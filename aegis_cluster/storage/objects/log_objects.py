@@ -12,6 +12,7 @@ import re
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -21,7 +22,7 @@ from aegis_cluster import versions
 from aegis_cluster.errors import CorruptLog
 from aegis_cluster.ids import LogId, LogIndex, RecordOffset
 from aegis_cluster.limits import MIB
-from aegis_cluster.storage.files.checked_file import decode_checked, encode_checked
+from aegis_cluster.storage.files.checked_file import MAGIC, decode_checked, encode_checked
 from aegis_cluster.storage.log.partition_log import PartitionLog
 from aegis_cluster.storage.log.tail_cache import read_meta
 from aegis_cluster.storage.objects.frame_runs import checked_frames
@@ -99,6 +100,15 @@ def decode_index(data: bytes, name: str) -> ObjectIndex:
     return index
 
 
+def index_at_end(tail: bytes, name: str) -> tuple[ObjectIndex, int] | None:
+    """Find the index in the last bytes of an object, and return it with its size."""
+    position = len(tail)
+    while (position := tail.rfind(MAGIC, 0, position)) >= 0:
+        with suppress(CorruptLog):  # any bytes may look like its beginning
+            return decode_index(tail[position:], name), len(tail) - position
+    return None
+
+
 def page_of(name: str, objects: Sequence[RemoteObject]) -> tuple[RemoteObject, bytes]:
     """Return a page that lists these consecutive objects, and its content."""
     data = ObjectIndex(name, objects=tuple(objects)).encode()
@@ -173,17 +183,20 @@ def finish_object(
     name: str, frames: Frames, aborted: Sequence[Aborted], records_end: int
 ) -> RemoteObject:
     """Add the index to the frames' data, and describe the object."""
-    blocks = frames.blocks
-    index = ObjectIndex(name, tuple(blocks), tuple(aborted)).encode()
-    size = len(frames.data)
+    index = ObjectIndex(name, tuple(frames.blocks), tuple(aborted)).encode()
     frames.data += index
+    return describe_object(name, frames, len(index), records_end)
+
+
+def describe_object(name: str, frames: Frames, index_size: int, records_end: int) -> RemoteObject:
+    blocks = frames.blocks
     return RemoteObject(
         name=name,
         level=0,
         begin=blocks[0].begin,
         end=blocks[-1].end,
-        size=size,
-        index_size=len(index),
+        size=blocks[-1].position + blocks[-1].size,
+        index_size=index_size,
         max_time=max(block.max_time for block in blocks),
         appended_ms=frames.appended_ms,
         records_end=records_end,

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.archives.archive import ArchiveEntry, no_check
+from aegis_cluster.broker.tiering.marked_store import MARK
 from aegis_cluster.errors import StorageFailed
 from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
@@ -35,13 +36,35 @@ class StoreFaults(NamedTuple):
     cut_writes: float = 0
 
 
+class ProxyPage(MemoryArchive):
+    """A proxy in maintenance: it answers each read with its page, and drops each change."""
+
+    PAGE: Final = b"<html>Back soon</html>"
+
+    def read(self, name: str) -> bytes | None:
+        return self.PAGE
+
+    def read_range(self, name: str, start: int, size: int) -> bytes | None:
+        return self.PAGE[:size]
+
+    def write(
+        self, name: str, data: bytes | bytearray, check: Callable[[], None] = no_check
+    ) -> None:
+        return
+
+
 class SimulatedStore(MemoryArchive):
-    """See `Archive`."""
+    """See `Archive`. `files` has the objects, and `marks` the marks of clusters.
+
+    stand_in: answers in its place, as an empty mount point or a proxy's page does.
+    """
 
     def __init__(self, scheduler: Scheduler, rng: random.Random) -> None:
         super().__init__()
         self.faults = StoreFaults()
         self.is_down = False
+        self.stand_in: MemoryArchive | None = None
+        self.marks = MemoryArchive()
         self.latency_us = 2 * MS
         self.requests: Counter[str] = Counter()
         self.late_changes = 0
@@ -56,26 +79,33 @@ class SimulatedStore(MemoryArchive):
 
     def entries(self, folder: str) -> Iterator[ArchiveEntry]:
         self._receive("list")
-        return super().entries(folder)
+        return (self.stand_in or super()).entries(folder)
 
     def read(self, name: str) -> bytes | None:
+        if name.endswith(MARK):
+            self._receive("mark")
+            return (self.stand_in or self.marks).read(name)
         self._receive("read")
-        return super().read(name)
+        return (self.stand_in or super()).read(name)
 
     def read_range(self, name: str, start: int, size: int) -> bytes | None:
         self._receive("range")
-        return super().read_range(name, start, size)
+        return (self.stand_in or super()).read_range(name, start, size)
 
     def write(
         self, name: str, data: bytes | bytearray, check: Callable[[], None] = no_check
     ) -> None:
         self._receive("write")
+        if name.endswith(MARK):
+            (self.stand_in or self.marks).write(name, data)
+            return
         is_cut = self._rng.random() < self.faults.cut_writes
-        self._change(partial(super().write, name, data[: len(data) // 2 if is_cut else None]))
+        stored = data[: len(data) // 2 if is_cut else None]
+        self._change(partial((self.stand_in or super()).write, name, stored))
 
     def delete(self, *names: str, check: Callable[[], None] = no_check) -> None:
         self._receive("delete")
-        self._change(partial(super().delete, *names))
+        self._change(partial((self.stand_in or super()).delete, *names))
 
     def _receive(self, kind: str) -> None:
         self.requests[kind] += 1

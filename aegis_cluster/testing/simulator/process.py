@@ -140,7 +140,7 @@ class SimulatedProcess:
             supervisor=node.supervisor,
             note_release=node.note_release,
             store_book=node.store_book,
-            remote=None if store is None else RemoteAccess(store, self._run_remote),
+            remote=None if store is None else RemoteAccess(lambda: store, self._run_remote),
         )
 
     def end(self, *, silent: bool) -> None:

@@ -49,6 +49,7 @@ class ShardInventory(Message):
     table: a snapshot of its metadata, with the commands that are not known to be committed; as
         MessagePack.
     positions: for logs, the highest offset that a group or subscription has reached.
+    remote_end: the offset after the last record in remote storage, if it was asked for.
     """
 
     node: list[Any]
@@ -57,12 +58,16 @@ class ShardInventory(Message):
     replicas: list[ReplicaInventory]
     table: bytes
     positions: list[list[tuple[Log, Number]]]
+    remote_end: Number | None = None
 
 
 class AskInventory(Request[ShardInventory]):
+    """remote_log: ask only how far remote storage has this log."""
+
     api = Api.SURVEY  # the released name of this request
     with_table: bool = False
     with_positions: bool = False
+    remote_log: Log | None = None
 
 
 class Choice(Message):

@@ -9,8 +9,10 @@ import pytest
 from aegis_cluster.backup import log_copy
 from aegis_cluster.backup.create import create_backup
 from aegis_cluster.backup.reader import Backup
+from aegis_cluster.backup.remove import plan_prune
 from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.topic import TopicRestore
+from aegis_cluster.backup.verify import verify_backups
 from aegis_cluster.broker.maintenance import retention
 from aegis_cluster.errors import CorruptLog, StorageFailed
 from aegis_cluster.storage.types import StoreLimits
@@ -174,9 +176,29 @@ def test_records_that_expire_during_a_backup_are_in_it(cluster):
     assert cluster.numbers("again") == list(range(100))
 
 
-def test_a_backup_fails_for_a_missing_object(cluster):
+def test_a_missing_object_costs_a_backup_only_the_records_up_to_it_and_says_so(cluster):
+    def restored(name):
+        job = TopicRestore(SavedCluster(Backup(archive)), name, f"{name}-again", lambda *_: None)
+        cluster.call(job.run, cluster.inner.cluster, 20)
+        return cluster.numbers(f"{name}-again")
+
+    archive = MemoryArchive()
     cluster.fill(20)
-    name = cluster.leader().state.remote.objects[0].name
-    del cluster.store.files[name]
-    with pytest.raises(CorruptLog, match=name):
-        back_up(cluster, MemoryArchive())
+    cluster.engine.create_topic("local")
+    cluster.publish(range(5), "local")
+    whole = back_up(cluster, archive)
+    lost = cluster.leader().state.remote.objects[1]
+    content = cluster.store.files.pop(lost.name)
+    cluster.sleep(35)  # its leader forgets what it has read
+    lacks = f"lacks the records of orders/0 before offset {lost.end.offset}"
+    for full in (True, False):
+        with pytest.raises(CorruptLog, match=f"was taken, but {lacks}.*{lost.name}"):
+            cluster.call(create_backup, cluster.inner.cluster, archive, timeout_s=20, full=full)
+    assert list(verify_backups(archive).values()) == [None, f"it {lacks}", f"it {lacks}"]
+    assert whole.name in plan_prune(archive, keep=1).kept
+    assert restored("local") == list(range(5))
+    assert restored(TOPIC) == list(range(lost.end.offset, 20))
+    cluster.store.files[lost.name] = content
+    newest = back_up(cluster, archive)
+    assert plan_prune(archive, keep=1).kept == [newest.name]
+    assert newest.logs[-2].begin.offset == newest.logs[-1].begin.offset == 0

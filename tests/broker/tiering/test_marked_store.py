@@ -1,55 +1,84 @@
-"""An empty mount point is an outage: nothing is written to it, and nothing counts as missing."""
+"""A store without its mark has an outage: nothing counts as written, missing or deleted."""
 
 import pytest
 
-from aegis_cluster.archives.marked_store import MARK, NOTE, MarkedStore
-from aegis_cluster.errors import StorageFailed
+from aegis_cluster import versions
+from aegis_cluster.archives.location import open_archive
+from aegis_cluster.broker.tiering.marked_store import MARK, MarkedStore
+from aegis_cluster.broker.tiering.store import read_range
+from aegis_cluster.errors import CorruptLog, StorageFailed
+from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
+from aegis_cluster.testing.simulator.object_store import ProxyPage
+from tests.broker.tiering.tiered_cluster import TOPIC
 
 CALLS = {
     "write": lambda store: store.write("c/1/new", b"x"),
-    "read": lambda store: store.read("c/1/old"),
-    "read_range": lambda store: store.read_range("c/1/old", 0, 1),
+    "read": lambda store: store.proven(lambda: read_range(store, "c/1/old", 0, 3)),
     "entries": lambda store: list(store.entries("c/1")),
     "folders": lambda store: store.folders("c"),
+    "delete": lambda store: store.delete("c/1/old"),
 }
 
 
-@pytest.fixture
-def place(tmp_path):
-    (tmp_path / "store").mkdir()
-    return tmp_path / "store"
-
-
-@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("known", [(True, []), (False, ["c/1/old"])], ids=["marked", "upgraded"])
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
-def test_an_empty_mount_point_is_an_outage(tmp_path, place, call, restarts):
-    store = MarkedStore(str(place), tmp_path)
-    store.write("c/1/old", b"old")
+def test_an_empty_mount_point_is_an_outage(tmp_path, call, known):
+    place = tmp_path / "store"
+    place.mkdir()
+    archive = open_archive(place, must_exist=True)
+    (MarkedStore(archive, "c", False) if known[0] else archive).write("c/1/old", b"old")
     mounted = place.rename(tmp_path / "mounted")
     place.mkdir()
-    store = MarkedStore(str(place), tmp_path) if restarts else store
+    store = MarkedStore(archive, "c", *known)
     with pytest.raises(StorageFailed, match=MARK):
         call(store)
     place.rmdir()  # which fails unless it is empty
     mounted.rename(place)
     call(store)
-    assert store.read("c/1/none") is None
+    with pytest.raises(CorruptLog, match="missing"):
+        store.proven(lambda: read_range(store, "c/1/none", 0, 1))
 
 
-def test_the_store_of_an_earlier_release_gets_its_mark(tmp_path, place):
-    (place / "c" / "1").mkdir(parents=True)
-    store = MarkedStore(str(place), tmp_path)
-    assert store.folders("other") == []
-    assert not (place / MARK).exists()
-    assert store.folders("c") == ["1"]
-    assert (place / MARK).exists()
+def test_the_store_of_another_cluster_is_an_outage_until_the_advice_is_followed():
+    archive = MemoryArchive()
+    MarkedStore(archive, "other", False).confirm()
+    with pytest.raises(StorageFailed, match=f"mine/{MARK}") as refused:
+        MarkedStore(archive, "mine", True).confirm()
+    assert refused.value.details["advice"].endswith("with the text mine.")
+    archive.write(f"mine/{MARK}", b"mine")
+    MarkedStore(archive, "mine", True).confirm()
 
 
-def test_a_store_that_is_lost_for_good_is_begun_again_by_the_advice(tmp_path, place):
-    MarkedStore(str(place), tmp_path).write("c/1/old", b"old")
-    (place / MARK).unlink()
-    with pytest.raises(StorageFailed) as refused:
-        MarkedStore(str(place), tmp_path).write("c/1/new", b"x")
-    assert f"delete {tmp_path / NOTE}" in refused.value.details["advice"]
-    (tmp_path / NOTE).unlink()
-    MarkedStore(str(place), tmp_path).write("c/1/new", b"x")
+@pytest.mark.usefixtures("quiet")
+@pytest.mark.parametrize("stand_in", [MemoryArchive, ProxyPage])
+def test_a_new_node_knows_the_store_and_keeps_its_records(cluster, stand_in):
+    cluster.fill(10)
+    cluster.store.stand_in = stand_in()
+    for node in cluster.world.nodes:
+        cluster.lose_disk(node)
+    cluster.engine.create_topic("later", local_retention="1s", replication_factor=1)
+    cluster.publish(range(10), "later")
+    cluster.sleep(10)
+    assert not cluster.store.stand_in.files
+    assert f"lacks the file {cluster.inner.cluster.metadata.cluster_id}" in cluster.problems()
+    cluster.world.scheduler.after(5_000_000, setattr, cluster.store, "stand_in", None)
+    assert cluster.numbers() == cluster.numbers("later") == list(range(10))
+
+
+def test_a_cluster_without_tiered_topics_may_get_another_store(cluster):
+    def marks():
+        return {shard.table.store_mark for node in cluster.world.nodes for shard in node.running()}
+
+    cluster.fill(5)
+    cluster.wait_until(lambda: all(marks()), "all know of the mark")
+    cluster.engine.delete_topic(TOPIC)
+    cluster.wait_until(lambda: not any(marks()), "it is forgotten")
+    cluster.store.marks.files.clear()
+    cluster.fill(5)
+
+
+def test_release_7_gets_no_command_for_it(cluster, monkeypatch):
+    monkeypatch.setattr(versions, "STORE_MARKS", versions.STORE_MARKS._replace(since=9))
+    cluster.fill(5)
+    assert cluster.store.marks.files
+    assert not any(shard.table.store_mark for shard in cluster.world.nodes[0].running())

@@ -13,7 +13,7 @@ import confluent_kafka
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.archives.marked_store import MARK
+from aegis_cluster.broker.tiering.marked_store import MARK
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from aegis_cluster.stream import Count, StreamProcessor, Sum

@@ -43,6 +43,16 @@ class TieredCluster(SimulatedBroker):
         everyone = (partition for node in self.world.nodes for _, partition in node.partitions())
         return [partition for partition in everyone if partition.name.topic == topic]
 
+    def node_of(self, replica):
+        (node,) = (n for n in self.world.nodes if n.partition(replica.log_id) is replica)
+        return node
+
+    def lose_disk(self, node):
+        node.kill()
+        node.wipe()
+        node.start()
+        self.sleep(10)
+
     def publish(self, numbers, topic=TOPIC):
         for number in numbers:
             self.engine.publish(topic, [number, PADDING], key=str(number % 3))
