@@ -86,6 +86,14 @@ def plan_prune(archive: Archive, keep: int, verifier: Verifier | None = None) ->
     or if any byte is wrong in the newest backup of a cluster that would lose older ones.
     """
     verifier = verifier or Verifier(archive)
+    try:
+        return _plan_prune(archive, keep, verifier)
+    except BackupDamaged:
+        require_backups(archive)
+        return _plan_prune(archive, keep, verifier)  # the archive may have been away
+
+
+def _plan_prune(archive: Archive, keep: int, verifier: Verifier) -> RemovalPlan:
     newest: dict[str, str] = {}
     sizes = _files(archive)
     counts = Counter[str]()
