@@ -128,9 +128,9 @@ class ObjectStore:
 
     def folders(self, folder: str) -> list[str]:
         def prefixes() -> list[str]:
-            listed: list[str] = self._store.list_with_delimiter(folder)["common_prefixes"]
+            listed = self._store.list_with_delimiter(folder)["common_prefixes"]
             self._require_store(folder)
-            return listed
+            return list(listed)
 
         return [path.rstrip("/").rpartition("/")[2] for path in self._retried("read", prefixes)]
 

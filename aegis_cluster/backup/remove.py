@@ -95,10 +95,11 @@ def plan_prune(archive: Archive, keep: int, verifier: Verifier | None = None) ->
 
 def _plan_prune(archive: Archive, keep: int, verifier: Verifier) -> RemovalPlan:
     newest: dict[str, str] = {}
+    names = backup_names(archive)  # before the files, as `remove` lists them again after those
     sizes = _files(archive)
     counts = Counter[str]()
     plan = RemovalPlan([], [], dict(sizes), [])
-    for name, manifest in read_manifests(archive, backup_names(archive)[::-1]):
+    for name, manifest in read_manifests(archive, names[::-1]):
         if isinstance(manifest, CorruptLog):
             raise _damaged(archive, name, manifest.message)
         if counts[manifest.cluster_id] >= keep:

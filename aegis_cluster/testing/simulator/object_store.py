@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from aegis_cluster.archives.archive import ArchiveEntry, no_check
 from aegis_cluster.broker.tiering.marked_store import MARK
@@ -79,18 +79,18 @@ class SimulatedStore(MemoryArchive):
 
     def entries(self, folder: str) -> Iterator[ArchiveEntry]:
         self._receive("list")
-        return (self.stand_in or super()).entries(folder)
+        return self._answering.entries(folder)
 
     def read(self, name: str) -> bytes | None:
         if name.endswith(MARK):
             self._receive("mark")
             return (self.stand_in or self.marks).read(name)
         self._receive("read")
-        return (self.stand_in or super()).read(name)
+        return self._answering.read(name)
 
     def read_range(self, name: str, start: int, size: int) -> bytes | None:
         self._receive("range")
-        return (self.stand_in or super()).read_range(name, start, size)
+        return self._answering.read_range(name, start, size)
 
     def write(
         self, name: str, data: bytes | bytearray, check: Callable[[], None] = no_check
@@ -101,11 +101,15 @@ class SimulatedStore(MemoryArchive):
             return
         is_cut = self._rng.random() < self.faults.cut_writes
         stored = data[: len(data) // 2 if is_cut else None]
-        self._change(partial((self.stand_in or super()).write, name, stored))
+        self._change(partial(self._answering.write, name, stored))
 
     def delete(self, *names: str, check: Callable[[], None] = no_check) -> None:
         self._receive("delete")
-        self._change(partial((self.stand_in or super()).delete, *names))
+        self._change(partial(self._answering.delete, *names))
+
+    @property
+    def _answering(self) -> MemoryArchive:
+        return self.stand_in or cast("MemoryArchive", super())
 
     def _receive(self, kind: str) -> None:
         self.requests[kind] += 1
