@@ -92,8 +92,11 @@ class TopicConfig(Options):
         the next two is given).
     local_retention: the time for which they then also stay on the nodes (`"unlimited"`).
     local_retention_bytes: the largest size of each partition on a node (`"unlimited"`).
-    partitioner: the hash by which our producers place keys: (`"murmur2"`) as Java's clients do,
-        `"crc32"` as librdkafka's do, or `"fnv1a"` as Sarama does. An import finds it.
+    partitioner: the hash that places keys: `"murmur2"` as in Java's clients, `"crc32"` as in
+        librdkafka, or `"fnv1a"` as in Sarama. (`"auto"`) finds it in the stored keys, at the first
+        native write with a key, a growth or a cutover.
+    key_check: `"on"` refuses Kafka clients that place keys in another way (`"auto"`: from the first
+        native write with a key on; `"on"` if a partitioner is given).
     """
 
     partitions: int | None = declare(
@@ -210,9 +213,19 @@ class TopicConfig(Options):
             Unit.WORD,
             "Partitioner",
             "How producers place keys",
-            "murmur2",
+            "auto",
             setting="partitioner",
-            choices=("murmur2", "crc32", "fnv1a"),
+            choices=("auto", "murmur2", "crc32", "fnv1a"),
+        )
+    )
+    key_check: str | None = declare(
+        TopicOption(
+            Unit.WORD,
+            "Key check",
+            "Refuse Kafka clients that place keys in another way. A partitioner turns it on",
+            "auto",
+            setting="key_check",
+            choices=("auto", "on", "off"),
         )
     )
 
@@ -252,6 +265,8 @@ class TopicConfig(Options):
             given["cleanup"] = ",".join(sorted(word.strip() for word in self.cleanup.split(",")))
         if given.get("local_retention_ms") or given.get("local_retention_bytes"):
             given.setdefault("remote_storage", "on")
+        if self.partitioner is not None:
+            given.setdefault("key_check", "auto" if self.partitioner == "auto" else "on")
         return given
 
 
@@ -268,8 +283,8 @@ def settings_in_words(settings: TopicSettings) -> dict[str, str]:
         words[name.replace("_", "-")] = declared.text(getattr(settings, declared.setting))
     if settings.is_importing:
         words["import"] = "not cut over"
-    if settings.partitioner == OPTIONS["partitioner"].default:
-        del words["partitioner"]
+    if settings.partitioner == settings.key_check == "auto":
+        del words["partitioner"], words["key-check"]
     if not settings.compacts:
         del words["tombstone-retention"]
     if not settings.is_tiered:
@@ -294,7 +309,8 @@ class TopicChanges(TypedDict, total=False):
     remote_storage: Literal["on", "off"] | None
     local_retention: Seconds | None
     local_retention_bytes: Size | None
-    partitioner: Literal["murmur2", "crc32", "fnv1a"] | None
+    partitioner: Literal["auto", "murmur2", "crc32", "fnv1a"] | None
+    key_check: Literal["auto", "on", "off"] | None
 
 
 class TopicOptions(TopicChanges, total=False):

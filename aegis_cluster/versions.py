@@ -136,7 +136,9 @@ DECLARED_TOPICS: Final = FormatFeature(
     "the metadata", "the options that a program has declared for a topic", 8
 )
 PARTITIONERS: Final = FormatFeature(
-    "the metadata and delayed messages", "another partitioner of a topic than murmur2", 8
+    "the metadata, its snapshots, requests and delayed messages",
+    "the partitioner of a topic and its key check; the topics that are older than these",
+    8,
 )
 COMMIT_NOTES: Final = FormatFeature("requests", "the note in a commit of a group's offsets", 8)
 GATEWAY_NOTES: Final = FormatFeature(

@@ -27,8 +27,9 @@ from aegis_cluster.errors import CorruptRecord
 from aegis_cluster.wire import plain_codec
 from aegis_cluster.wire.exact_json import READ_STORED
 from aegis_cluster.wire.layout import APPEND_TIME_BIT, BATCH_HEADER_BYTES, BatchHeader
+from aegis_cluster.wire.partitioner import PARTITIONERS
 from aegis_cluster.wire.payload import EncodedPayload, decode_key, decode_payload
-from aegis_cluster.wire.records import IS_JSON, IS_TEXT, Decoders, RecordColumns
+from aegis_cluster.wire.records import IS_JSON, IS_TEXT, Decoders, KeyPlace, RecordColumns
 from chaos import codec_requests
 
 if TYPE_CHECKING:
@@ -144,7 +145,8 @@ def written(codec: Any, rows: list[Row], limits: tuple[int, int, int]) -> tuple[
 
 def read(codec: Any, header: BatchHeader, body: Bytes) -> list[Any]:
     """Return all that a codec makes of a batch, or the sentences of its errors."""
-    found = [_outcome(codec.validate, header, body)]
+    place = KeyPlace([*PARTITIONERS][len(body) % 3], 1 + len(body) % 4, 0)
+    found = [[_outcome(codec.validate, header, body, each) for each in (None, place)]]
     columns = _outcome(codec.read_columns, header, body)
     buffers = _outcome(codec.read_arrow, [(header, body)] * 2)
     if isinstance(columns, str):
@@ -175,7 +177,7 @@ def encoded(codec: Any, rows: list[Row], message: list[Any], size: int) -> list[
         codec.is_plain_json(message[1]),
         codec.seconds_to_ms([size, size / 2000, -size / 2000], -4, 8_192_000),
         codec.seconds_to_ms([message[1]], -(2**50), 2**50),
-        [codec.murmur2(key or b"") for key in keys],
+        [(codec.murmur2(key or b""), codec.fnv1a(key or b"")) for key in keys],
         list(codec.grouped(rows, partitions).items()),
         codec.doubtful_rows(rows, size, size % 2 == 1),
         [(codec.row_bytes(row), queue.add(row), queue.left) for row in rows],
@@ -199,6 +201,7 @@ def misuse(codec: Any, rng: random.Random) -> None:
 
     calls: list[tuple[Any, ...]] = [
         (codec.murmur2, b""),
+        (codec.fnv1a, b""),
         (codec.seconds_to_ms, [some_object(rng)], -(2**63), 2**63 - 1),
         (codec.expose_slot, int, "real"),
         (codec.partitions_for, [b"k"], 3, 0),

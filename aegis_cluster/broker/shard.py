@@ -56,6 +56,7 @@ from aegis_cluster.broker.metadata.controller import Controller
 from aegis_cluster.broker.metadata.finalizing import UpgradeFinalizer
 from aegis_cluster.broker.metadata.joining import JoinRequests
 from aegis_cluster.broker.metadata.known import Metadata
+from aegis_cluster.broker.metadata.partitioners import PartitionerRequests
 from aegis_cluster.broker.metadata.removal import NodeRemovalWatch
 from aegis_cluster.broker.metadata.requests import MetadataRequests
 from aegis_cluster.broker.metadata.state_machine import MetadataStateMachine
@@ -285,6 +286,7 @@ class Shard:
         admin.register(env)
         restoring.register(env, clients)
         importing.register(env, clients)
+        PartitionerRequests(env, controller)
         self.topics = MetadataRequests(
             env, metadata, controller, finalizing, self.fetches, self.backend.waiting
         )

@@ -85,6 +85,8 @@ def _read(declared: str) -> dict[str, Any]:
 
 def _given(chosen: TopicConfig) -> dict[str, Any]:
     settings = replace(chosen, kind=TOPIC_KIND).changed_settings()
+    if chosen.key_check is None:  # a partitioner only implies it
+        settings.pop("key_check", None)
     layout = {"partitions": chosen.partitions, "replication_factor": chosen.replication_factor}
     return {name: value for name, value in layout.items() if value is not None} | {
         name: settings[option.setting]

@@ -54,7 +54,7 @@ from aegis_cluster.wire.descriptions import (
     TopicSettings,
     settings_with,
 )
-from aegis_cluster.wire.partitioner import MURMUR2
+from aegis_cluster.wire.partitioner import AUTO
 from aegis_cluster.wire.topic_rules import (
     PLAIN,
     check_counts,
@@ -138,7 +138,7 @@ def create_topic(
     if name == AUDIT_TOPIC:
         raise InvalidTopic(f"The cluster creates {name} itself, once it has ACLs.")
     check_schemas_topic(name, count, settings)
-    if replicas is None:
+    if replicas is None or not table.nodes:
         _check_registered(table, name, factor)
     infos = new_partitions(table, count, factor, down)
     random_id = _random_id(token, infos[0].log_id) if token else b""
@@ -265,10 +265,9 @@ def _check_tiering(name: str, role: Role, *, has_remote_storage: bool) -> None:
 def _check_release(settings: TopicSettings, release: int) -> None:
     if settings.declared and not versions.supports_feature(versions.DECLARED_TOPICS, release):
         raise versions.not_finalized("The declared options of topics", release)
-    if settings.partitioner != MURMUR2 and not versions.supports_feature(
-        versions.PARTITIONERS, release
-    ):
-        raise versions.not_finalized("Other partitioners than murmur2", release)
+    places_keys = settings.partitioner != AUTO or settings.key_check != AUTO
+    if places_keys and not versions.supports_feature(versions.PARTITIONERS, release):
+        raise versions.not_finalized("Partitioners and key checks", release)
 
 
 def _user_topic(table: MetadataTable, name: str) -> TopicInfo:

@@ -151,6 +151,8 @@ class MetadataTable:
     notes: dict[str, Note] = stored({}, "notes", pairs(Note), is_restored=False)
     store_mark: str = stored("", "store_mark", is_restored=False)
     """The cluster id for which remote storage has a mark. A copy of the cluster has another id."""
+    first_checked_log: LogId = stored(LogId(METADATA_LOG + 1), "key_checks", is_restored=True)
+    """Topics with lower logs are from before the key checks; see `partitioners`."""
 
     # These are computed from the topics.
     _by_log: dict[LogId, tuple[str, int]] = stored({}, None, is_restored=False)
@@ -216,7 +218,7 @@ class MetadataTable:
                 invariant(first >= self.next_producer_id, "producer ids granted twice", first=first)
                 self.next_producer_id = ProducerId(first + count)
             case Finalize(release):
-                self.release = max(self.release, release)
+                self.finalize(release)
             case (
                 SetUser()
                 | RemoveUser()
@@ -239,6 +241,11 @@ class MetadataTable:
                 self._apply_to_moves(command)
         if was_moving and not self.is_moving:
             self.move_rate = 0
+
+    def finalize(self, release: int) -> None:
+        if self.release < versions.PARTITIONERS.since <= release:
+            self.first_checked_log = self.next_log_id
+        self.release = max(self.release, release)
 
     def _set_following(self, names: Iterable[str], *, is_following: bool) -> None:
         for name in names:

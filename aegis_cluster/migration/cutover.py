@@ -30,7 +30,7 @@ from aegis_cluster.migration.status import StatusStore, TopicStatus, cutover_key
 from aegis_cluster.migration.target import REQUEST_S
 from aegis_cluster.schemas.registry import Registry
 from aegis_cluster.wire.descriptions import UNTIERED
-from aegis_cluster.wire.partitioner import MURMUR2, partitioner_of
+from aegis_cluster.wire.partitioner import AUTO, MURMUR2, PARTITIONERS, best_partitioner
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 QUIET_S: Final = 6.0
 """Longer than the usual interval between a consumer's commits."""
-_OUR_CHOICE: Final = (*UNTIERED, "partitioner")
+_OUR_CHOICE: Final = (*UNTIERED, "partitioner", "key_check")
 SAMPLED_KEYS: Final = 100
 """The partitioner is found from so many of each partition's newest records."""
 
@@ -251,11 +251,17 @@ class Cutover:
     def _partitioner_of(self, topic: str) -> str:
         """Return the one by which our producers keep each key in its partition."""
         info = self._cluster.metadata.topic(topic)
-        if info.settings.partitioner != MURMUR2:  # somebody has given it
+        if info.settings.partitioner != AUTO:  # somebody has given it
             return info.settings.partitioner
         of_topic = ((at, keys) for (name, at), keys in self._newest_keys.items() if name == topic)
-        placed = ((key, at) for at, keys in of_topic for key in keys)
-        return partitioner_of(placed, len(info.partitions))
+        placed = {(key, at) for at, keys in of_topic for key in keys}
+        explained = {
+            name: sum(hashed(key) % len(info.partitions) == at for key, at in placed)
+            for name, hashed in PARTITIONERS.items()
+        }
+        found = best_partitioner(len(placed), explained)
+        # A few keys fit murmur2 by chance, and it is in force anyway.
+        return AUTO if found is None or found == MURMUR2 else found
 
     async def _note_groups(
         self, copies: Mapping[TopicPartition, CopiedPartition], groups: list[GroupMove]

@@ -29,6 +29,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.string cimport memcmp, memcpy, memset
 
 import time
+import zlib
 from hashlib import blake2b
 from types import MemberDescriptorType
 
@@ -157,6 +158,47 @@ cdef inline uint32_t little_endian(const uint8_t* data, Py_ssize_t size) noexcep
 
 def murmur2(data not None):
     return hash_of(span_of(as_bytes(data)))
+
+
+cdef uint32_t positive_murmur2_of(Span key) noexcept:
+    return hash_of(key) & 0x7FFFFFFFU
+
+
+cdef uint32_t fnv1a_of(Span key) noexcept:
+    cdef uint32_t state = 0x811C9DC5U
+    cdef Py_ssize_t at
+    for at in range(key.size):
+        state = (state ^ key.data[at]) * 0x01000193U
+    return ~state + 1U if state >> 31 else state
+
+
+def fnv1a(data not None):
+    return fnv1a_of(span_of(as_bytes(data)))
+
+
+cdef uint32_t[256] CRC_STEPS
+CRC_STEPS = [zlib.crc32(bytes([byte]), 0xFFFFFFFF) ^ 0xFFFFFFFF for byte in range(256)]
+
+
+cdef uint32_t crc32_of(Span key) noexcept:
+    cdef uint32_t state = 0xFFFFFFFFU
+    cdef Py_ssize_t at
+    for at in range(key.size):
+        state = CRC_STEPS[(state ^ key.data[at]) & 0xFF] ^ (state >> 8)
+    return ~state
+
+
+ctypedef uint32_t (*KeyHash)(Span) noexcept
+
+
+cdef KeyHash key_hash_of(str partitioner) except NULL:
+    if partitioner == "murmur2":
+        return positive_murmur2_of
+    if partitioner == "crc32":
+        return crc32_of
+    if partitioner == "fnv1a":
+        return fnv1a_of
+    raise KeyError(partitioner)
 
 
 def partitions_for(keys, int64_t partitions, keyless):
@@ -829,7 +871,7 @@ def read_columns(header, body):
     return records.RecordColumns.of_packed(offsets, times, packed, headers if shared else None)
 
 
-def validate(header, body):
+def validate(header, body, place=None):
     cdef Parser parser = Parser(header, body, True)
     cdef Parsed* record = &parser.record
     cdef int64_t least_delay = 0
@@ -840,7 +882,18 @@ def validate(header, body):
     cdef bint is_usual = True
     cdef Cursor cursor
     cdef Span name, content
+    cdef Py_ssize_t misplaced = -1
+    cdef KeyHash hashed = NULL
+    cdef uint32_t partitions = 1
+    cdef uint32_t partition = 0
+    if place is not None:
+        hashed = key_hash_of(place.partitioner)
+        partitions = max(1, place.partitions)
+        partition = place.partition
     while parser.advance():
+        if hashed != NULL and record.key.size > 0 and hashed(record.key) % partitions != partition:
+            misplaced = parser.index
+            hashed = NULL
         if not parser.index or record.delay < least_delay:
             least_delay = record.delay
         if not parser.index or record.delay > most_delay:
@@ -856,7 +909,13 @@ def validate(header, body):
             is_usual &= content.size >= -1
     first = header.first_timestamp
     return records.Summary(
-        first + least_delay, first + most_delay, largest, lacks_keys, has_reserved, is_usual
+        first + least_delay,
+        first + most_delay,
+        largest,
+        lacks_keys,
+        has_reserved,
+        is_usual,
+        misplaced,
     )
 
 

@@ -11,12 +11,13 @@ from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
 from msgspec import Meta
 
-from aegis_cluster.basics.topic_roles import Role, role_of
+from aegis_cluster import versions
+from aegis_cluster.basics.topic_roles import USER, Role, role_of
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.ids import LogId, Member, NodeId, ShardId
 from aegis_cluster.limits import MESSAGE_BYTES_DEFAULT, TOMBSTONE_RETENTION_MS_DEFAULT
 from aegis_cluster.wire.growth import NOT_GROWN, Growth
-from aegis_cluster.wire.partitioner import partition_for
+from aegis_cluster.wire.partitioner import AUTO, MURMUR2, partition_for
 from aegis_cluster.wire.protocol import NUMBER_MAX, Number, convert
 
 T = TypeVar("T")
@@ -99,8 +100,15 @@ class TopicSettings:
     """Whether remote storage has ever been on, so that it may have records."""
     declared: Text = ""
     """The options that a program has last given to `create_topic`. Only clients read it."""
-    partitioner: Text = "murmur2"
+    partitioner: Text = AUTO
     """How writers place keys; see `wire.partitioner`."""
+    key_check: Text = AUTO
+    """Whether gateways refuse the keys of Kafka clients that the partitioner does not explain."""
+
+    @property
+    def placed_by(self) -> str:
+        """The partitioner in force."""
+        return MURMUR2 if self.partitioner == AUTO else self.partitioner
 
     @property
     def is_tiered(self) -> bool:
@@ -200,7 +208,20 @@ class TopicInfo:
 
     def partition_for(self, key: bytes, partitions: int = 0) -> int:
         """Return the partition of a key, now or among an earlier number of partitions."""
-        return partition_for(key, partitions or len(self.partitions), self.settings.partitioner)
+        return partition_for(key, partitions or len(self.partitions), self.settings.placed_by)
+
+    @property
+    def partition_counts(self) -> list[int]:
+        """The number of partitions in each generation, oldest first."""
+        return [*map(len, self.growth.boundaries), len(self.partitions)]
+
+    def awaits_partitioner(self, release: int) -> bool:
+        """Whether a native client has to send `FixPartitioner` before it places a key."""
+        settings = self.settings
+        if len(self.partitions) == 1 or settings.partitioner != AUTO != settings.key_check:
+            return False
+        is_open = settings.kind == "topic" and not settings.is_importing and self.role is USER
+        return is_open and versions.supports_feature(versions.PARTITIONERS, release)
 
     def leader_epoch(self, term: int) -> int:
         """Return a partition's term as Kafka clients see it, in 31 bits."""

@@ -7,7 +7,7 @@ functions never change, and golden vectors test them.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from aegis_cluster.errors import Misuse
@@ -21,18 +21,13 @@ def key_hash(key: bytes) -> int:
     return murmur2(key) & 0x7FFFFFFF
 
 
-def _fnv1a(key: bytes) -> int:
-    value = 0x811C9DC5
-    for byte in key:
-        value = (value ^ byte) * 0x01000193 & 0xFFFFFFFF
-    return 2**32 - value if value >= 2**31 else value
-
-
+AUTO: Final = "auto"
+"""The value of a topic's `partitioner` or `key_check` until the cluster has chosen one."""
 MURMUR2: Final = "murmur2"
 PARTITIONERS: Final[Mapping[str, Callable[[bytes], int]]] = {
     MURMUR2: key_hash,
     "crc32": zlib.crc32,
-    "fnv1a": _fnv1a,
+    "fnv1a": codec.fnv1a,
 }
 """The hashes of the default partitioners: ours and Java's, librdkafka's, and Sarama's."""
 
@@ -57,15 +52,13 @@ def partitions_for(
     return [keyless if key is None else hashed(key) % partitions for key in keys]
 
 
-def partitioner_of(placed: Iterable[tuple[bytes, int]], partitions: int) -> str:
-    """Return the partitioner that explains most of these keys' partitions; murmur2 in doubt."""
-    distinct = set(placed)
+def best_partitioner(keys: int, explained: Mapping[str, int]) -> str | None:
+    """Return the partitioner that explains the place of nearly all of so many keys, if one does.
 
-    def explained(name: str) -> int:
-        return sum(partition_for(key, partitions, name) == at for key, at in distinct)
-
-    best = max(PARTITIONERS, key=explained)
-    return best if explained(best) >= 0.9 * len(distinct) else MURMUR2
+    explained: how many each explains. Of equals, the first one wins.
+    """
+    best = max(explained, key=explained.__getitem__)
+    return best if explained[best] >= 0.9 * keys else None
 
 
 def _check(partitions: int) -> None:

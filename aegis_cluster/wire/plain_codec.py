@@ -14,6 +14,7 @@ A row is a record before it is packed: (timestamp, key, value, headers).
 from __future__ import annotations
 
 import time
+import zlib
 from array import array
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -37,6 +38,7 @@ from aegis_cluster.wire.records import (
     TYPES_HEADER,
     ArrowBuffers,
     Encoded,
+    KeyPlace,
     RecordColumns,
     Summary,
 )
@@ -92,7 +94,20 @@ class _KeyHashes(dict[bytes, int]):
         return positive
 
 
+def fnv1a(data: bytes) -> int:
+    """Return the magnitude of the signed 32-bit FNV-1a hash, as Sarama does."""
+    value = 0x811C9DC5
+    for byte in data:
+        value = (value ^ byte) * 0x01000193 & 0xFFFFFFFF
+    return 2**32 - value if value >= 2**31 else value
+
+
 _KEY_HASHES: Final = _KeyHashes()
+_HASHES: Final[dict[str, Callable[[bytes], int]]] = {
+    "murmur2": _KEY_HASHES.__getitem__,
+    "crc32": zlib.crc32,
+    "fnv1a": fnv1a,
+}
 
 
 def partitions_for(keys: Sequence[bytes | None], partitions: int, keyless: int) -> list[int]:
@@ -414,7 +429,7 @@ def _wrapped(number: int) -> int:
     return (number + _SIGN64 & _MASK64) - _SIGN64
 
 
-def validate(header: BatchHeader, body: Bytes) -> Summary:
+def validate(header: BatchHeader, body: Bytes, place: KeyPlace | None = None) -> Summary:
     """Check the records of a client's batch by the rules of Kafka's brokers. Raises `ValueError`
     with a sentence.
 
@@ -431,7 +446,16 @@ def validate(header: BatchHeader, body: Bytes) -> Summary:
         lacks_keys=None in keys,
         has_reserved_headers=any(name.startswith(PAYLOAD_HEADER) for name in names),
         is_usual=offset_deltas == list(range(len(offset_deltas))) and not parser.has_odd_nulls,
+        misplaced=-1 if place is None else _first_misplaced(keys, place),
     )
+
+
+def _first_misplaced(keys: Sequence[bytes | None], place: KeyPlace) -> int:
+    hashed = _HASHES[place.partitioner]
+    for index, key in enumerate(keys):
+        if key and hashed(key) % place.partitions != place.partition:
+            return index
+    return -1
 
 
 # ---- Arrow

@@ -75,6 +75,7 @@ class Api(IntEnum):
     COMPACTED = 19
     NODE_ADD = 20
     ADDRESSES = 21
+    FIX_PARTITIONER = 23
     CHANGE_TOPICS = 24
     USER_SET = 25
     USER_REMOVE = 26

@@ -59,6 +59,7 @@ class Summary(NamedTuple):
 
     largest: the bytes of the largest record, without its length.
     is_usual: their offsets are 0, 1, 2, …, and what is missing has the length -1.
+    misplaced: the position of the first record whose key belongs elsewhere, or -1.
     """
 
     earliest_ms: int
@@ -67,6 +68,15 @@ class Summary(NamedTuple):
     lacks_keys: bool
     has_reserved_headers: bool
     is_usual: bool
+    misplaced: int
+
+
+class KeyPlace(NamedTuple):
+    """The partition, of so many, into which a partitioner has to put each key that is not empty."""
+
+    partitioner: str
+    partitions: int
+    partition: int
 
 
 class ArrowBuffers(NamedTuple):

@@ -90,7 +90,7 @@ def check_settings(name: str, settings: TopicSettings) -> None:
             f"Topic {name!r} is of kind {settings.kind!r}, which needs all of its records: it"
             " cannot be compacted."
         )
-    if settings.partitioner != MURMUR2 and settings.kind != PLAIN:
+    if settings.placed_by != MURMUR2 and settings.kind != PLAIN:
         raise InvalidTopic(
             f"Topic {name!r} is of kind {settings.kind!r}, which places its own keys."
         )

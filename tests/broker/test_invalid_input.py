@@ -115,6 +115,7 @@ SHAPES: dict[Api, list[Any]] = {
     Api.TOKEN_LIST: ["3f9c"],
     Api.NOTE_SET: [["3f9c", "ann", b"x", 2], 1, False],
     Api.NOTE_READ: ["3f9c"],
+    Api.FIX_PARTITIONER: ["t"],
     Api.INTERNAL_TOPIC: ["__groups"],
     Api.GROUP_BEAT: ["g", "m", "s", False, ["t"], 10_000, "here", 0, {"t": [0]}],
     Api.GROUP_LEAVE: ["g", "m", "s"],

@@ -88,8 +88,8 @@ def test_the_codecs_agree_on_generated_and_damaged_input(compiled):
 
 
 def test_a_codec_that_differs_is_noticed():
-    def validate(header, body):
-        return plain_codec.validate(header, body)._replace(is_usual=True)
+    def validate(header, body, place):
+        return plain_codec.validate(header, body, place)._replace(is_usual=True)
 
     wrong = SimpleNamespace(**vars(plain_codec) | {"validate": validate})
     with pytest.raises(AssertionError, match="read"):

@@ -211,7 +211,7 @@ def test_api_numbers_never_change() -> None:
     )
     first = {name: number for number, name in enumerate(names.split())}
     later = {name: 30 + number for number, name in enumerate(groups.split())}
-    later |= {"CHANGE_TOPICS": 24}
+    later |= {"FIX_PARTITIONER": 23, "CHANGE_TOPICS": 24}
     later |= {"FENCE_PARTITIONS": 29, "IMPORT_BATCHES": 191}
     later |= {"COMPACTED": 19, "USER_SET": 25, "USER_REMOVE": 26, "USER_LIST": 27}
     later |= {"RELAY": 28}

@@ -35,7 +35,8 @@ def table_for(
     table = loader.table = old.restored()
     table.nodes = {node.node: node for node in nodes}
     table.quotas_index = min(old.quotas_index, 1)  # the new log begins again
-    table.release = versions.NEWEST  # a new cluster has no older release to go back to
+    table.release = old.release
+    table.finalize(versions.NEWEST)  # a new cluster has no older release to go back to
     old_nodes = len(old.hosting_nodes())
     # The size of the cluster's own topics depends on that of the others.
     for topic in sorted(old.topics.values(), key=lambda t: (is_internal_topic(t.name), t.name)):

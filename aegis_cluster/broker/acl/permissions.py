@@ -243,6 +243,7 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
         ),
         is_audited=True,
     ),
+    records.FixPartitioner: RequestPermissions((_topic(WRITE, "name"),)),
     records.DeleteTopic: RequestPermissions((_topic(DELETE, "name"),), is_audited=True),
     records.ChangeTopics: RequestPermissions(),  # each change is authorized as a request of its own
     # ---- records

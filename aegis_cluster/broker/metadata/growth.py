@@ -8,53 +8,42 @@ together with the boundary. A new controller continues the attempts that it find
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.broker.metadata.rounds import Round
 from aegis_cluster.broker.records.fencing import fence_partitions
 from aegis_cluster.broker.transactions.leaders import LeaderCache
-from aegis_cluster.cluster import growth
+from aegis_cluster.cluster import growth, partitioners
 from aegis_cluster.errors import AegisError, NotLeader, NotReady
 from aegis_cluster.ids import METADATA_LOG
-from aegis_cluster.wire.messages.base import Results, read, read_result
-from aegis_cluster.wire.messages.peers import Fenced, FencePartitions
+from aegis_cluster.wire.messages.peers import FencePartitions
+from aegis_cluster.wire.partitioner import AUTO
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.metadata.controller import Controller, Decide
-    from aegis_cluster.broker.network.transport import PeerKey
     from aegis_cluster.cluster.metadata import Command
-    from aegis_cluster.ids import LogId, LogIndex
+    from aegis_cluster.cluster.metadata_table import MetadataTable
+    from aegis_cluster.ids import LogIndex
     from aegis_cluster.wire.descriptions import TopicInfo
-    from aegis_cluster.wire.protocol import Reply
 
     Done = Callable[[AegisError | None], None]
 
 ROUND_MS: Final = 3_000
 """The time for all partitions to answer. It covers an election, and bounds the pause of writes."""
-CALL_MS: Final = 1_000
 
 log = logging.getLogger(__name__)
 
 
-@dataclass(slots=True, eq=False)
-class _Round:
-    """One request to each partition of a topic, repeated until all have answered.
+@dataclass(slots=True, eq=False, kw_only=True)
+class _Round(Round):
+    """A round of an attempt. Its topic is only probed if its growth has no target."""
 
-    topic: it is only probed if its growth has no target.
-    """
-
-    topic: TopicInfo
     target: int
-    deadline_ms: int
     waiters: list[Done]
-    answers: dict[LogId, Fenced] = field(default_factory=dict)
-    asked: set[LogId] = field(default_factory=set)
-    problem: AegisError | None = None
-    is_over: bool = False
 
 
 class GrowthAttempts:
@@ -105,31 +94,18 @@ class GrowthAttempts:
                 self._start(topic, topic.growth.target, [])
 
     def _start(self, topic: TopicInfo, target: int, waiters: list[Done]) -> None:
-        current = _Round(topic, target, self._env.now_ms + ROUND_MS, waiters)
+        attempt = topic.growth.attempts if topic.growth.target else 0
+        is_unknown = topic.settings.partitioner == AUTO
+        samples = (
+            not attempt and is_unknown and topic.awaits_partitioner(self._env.metadata.release)
+        )
+        deadline_ms = self._env.now_ms + ROUND_MS
+        current = _Round(topic, deadline_ms, attempt, samples, target=target, waiters=waiters)
         self._rounds[topic.name] = current
         self._ask(current)
 
     def _ask(self, current: _Round) -> None:
-        by_shard: defaultdict[PeerKey, list[LogId]] = defaultdict(list)
-        for _, log_id, _ in current.topic.partitions:
-            if log_id not in current.asked and (key := self._leaders.of(log_id)) is not None:
-                current.asked.add(log_id)
-                by_shard[key].append(log_id)
-        attempts, target, _ = current.topic.growth
-        for key, logs in by_shard.items():
-            request = FencePartitions(attempt=attempts if target else 0, logs=logs)
-            self._env.call(key, request, partial(self._answered, current, logs), wait_ms=CALL_MS)
-
-    def _answered(self, current: _Round, logs: list[LogId], reply: Reply | AegisError) -> None:
-        for slot, log_id in enumerate(logs):
-            try:
-                current.answers[log_id] = _result_in(reply, slot)
-            except AegisError as error:
-                current.asked.discard(log_id)
-                current.problem = error
-                self._leaders.failed(log_id, error)
-        if not current.is_over and len(current.answers) == len(current.topic.partitions):
-            self._decide(current)
+        current.ask(self._env, self._leaders, partial(self._decide, current))
 
     def _decide(self, current: _Round) -> None:
         topic = current.topic
@@ -144,11 +120,13 @@ class GrowthAttempts:
                 partial(self._finished, current),
             )
         else:
-            self._submit(
-                current,
-                lambda table: growth.begin(table, topic, current.target, starts),
-                partial(self._begun, current),
-            )
+
+            def begin(table: MetadataTable) -> list[Command]:
+                begun = growth.begin(table, topic, current.target, starts)
+                found = partitioners.found_before_growth(table.topics[topic.name], current.samples)
+                return [*found, begun]
+
+            self._submit(current, begin, partial(self._begun, current))
 
     def _begun(self, current: _Round, error: AegisError | None) -> None:
         topic = self._env.metadata.topics.get(current.topic.name)
@@ -189,19 +167,6 @@ class GrowthAttempts:
             done(error)
 
 
-def _result_in(reply: Reply | AegisError, slot: int) -> Fenced:
-    if isinstance(reply, AegisError):
-        raise reply
-    results = read(Results, reply.fields).results
-    return read_result(Fenced, results[slot] if slot < len(results) else None)
-
-
 def _silence_error(current: _Round) -> NotReady:
-    topic = current.topic
-    number = next(p.partition for p in topic.partitions if p.log_id not in current.answers)
-    name = f"{topic.name}/{number}"
-    return NotReady(
-        f"Topic {topic.name!r} cannot grow while {name} takes no writes; `aegis explain partition"
-        f" {name}` says why. {current.problem or ''}".rstrip(),
-        topic=topic.name,
-    )
+    name = current.topic.name
+    return NotReady(f"Topic {name!r} cannot grow while {current.silence()}", topic=name)

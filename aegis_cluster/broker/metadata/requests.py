@@ -11,7 +11,7 @@ from aegis_cluster.basics.topic_roles import is_changelog
 from aegis_cluster.broker.majority import not_caught_up
 from aegis_cluster.broker.metadata.growth import GrowthAttempts
 from aegis_cluster.broker.network.exchange import OwnExchange, ResultCollector, error_result
-from aegis_cluster.cluster import controller
+from aegis_cluster.cluster import controller, partitioners
 from aegis_cluster.cluster.metadata import GrantProducerIds, SetFollowing
 from aegis_cluster.errors import (
     AegisError,
@@ -249,15 +249,15 @@ class MetadataRequests:
             # An import does not know at which offsets its source has grown.
             keeps_order &= command is not None and not command.settings.is_importing
             has_to_grow = keeps_order and command is not None and bool(command.added)
-            if has_to_grow:
-                return []
+            if has_to_grow and command is not None:
+                return partitioners.given_before_growth(table.topics[name], command.settings)
             commands: list[Command] = [] if command is None else [command]
             if replicas is not None and name in table.following:  # the factor is chosen now
                 commands.insert(0, SetFollowing((name,), is_following=False))
             return commands
 
         def answer(result: Command | AegisError | None, index: LogIndex) -> None:
-            if result is None and has_to_grow and partitions is not None:
+            if has_to_grow and not isinstance(result, AegisError) and partitions is not None:
                 self._growths.grow(name, partitions, grown)
             else:
                 reply_with_log_index(exchange)(result, index)

@@ -7,9 +7,12 @@ after the boundary.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
+
+from msgspec import UNSET, UnsetType
 
 from aegis_cluster.broker.network.exchange import ResultCollector
+from aegis_cluster.broker.records.key_samples import sample_keys
 from aegis_cluster.errors import AegisError, NotReady
 from aegis_cluster.wire.growth import end_of
 from aegis_cluster.wire.messages.base import Results
@@ -20,22 +23,39 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
     from aegis_cluster.broker.replica.partition import Partition
     from aegis_cluster.wire.descriptions import TopicInfo
-    from aegis_cluster.wire.messages.peers import FencePartitions
+    from aegis_cluster.wire.messages.peers import FencePartitions, KeySample
+
+SAMPLED_PARTITIONS_MAX: Final = 16
+"""A shard reads the keys of so many partitions with records."""
 
 
 def fence_partitions(env: Environment, exchange: Exchange, request: FencePartitions) -> None:
     """Fence logs that this shard leads. Each result follows its commit."""
     call = ResultCollector(len(request.logs), lambda rows: exchange.reply(Results(results=rows)))
 
-    def settle(slot: int, partition: Partition) -> None:
-        fenced = Fenced(code=0, log_start=partition.log_start_offset, end=partition.high_watermark)
+    sampled = 0
+
+    def settle(slot: int, partition: Partition, sample: KeySample | UnsetType = UNSET) -> None:
+        fenced = Fenced(0, partition.log_start_offset, partition.high_watermark, sample)
         call.settle(slot, list(fenced))
+
+    def sample(slot: int, partition: Partition) -> None:
+        nonlocal sampled
+        topic = env.topic_of(partition.log_id)
+        if topic is None or sampled >= SAMPLED_PARTITIONS_MAX:
+            settle(slot, partition)
+            return
+        sampled += partition.local_start_offset < partition.high_watermark
+        sample_keys(partition, topic, partial(settle, slot, partition), partial(call.refuse, slot))
 
     for slot, log_id in enumerate(request.logs):
         try:
             partition = env.leader(log_id)
-            partition.admission.check()
             done, failed = partial(settle, slot, partition), partial(call.refuse, slot)
+            if request.samples_keys:
+                done = partial(sample, slot, partition)
+            if request.needs_space:
+                partition.admission.check()
             if request.attempt:
                 payload = partition.state.fence.propose(request.attempt)
                 partition.on_commit(partition.append_state_entry(payload), done, failed)

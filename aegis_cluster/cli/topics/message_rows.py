@@ -24,6 +24,7 @@ from aegis_cluster.client.message_json import (
     row_of,
 )
 from aegis_cluster.client.publish.many import PartitionedMessage
+from aegis_cluster.client.publish.partitioners import with_partitioner
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.read.scan import records_at
 from aegis_cluster.errors import Forbidden, MessageTooLarge, Misuse, UnsupportedPayload
@@ -70,8 +71,7 @@ class MessageRows:
         self._deadline = partial(engine.deadline, None)
         self._name = target.name
         self._count = len(target.partitions)
-        self._earlier_counts = {len(boundary) for boundary in target.growth.boundaries}
-        self._partition_for = target.partition_for
+        self._target = target
         self._remark = remark
         self._repartition = repartition
         self._is_delayed = is_delayed
@@ -86,6 +86,9 @@ class MessageRows:
 
     async def messages(self, rows: list[Row]) -> AsyncIterator[Row]:
         """The rows with messages to publish. Raises `BadInput` after all rows before that."""
+        if any(row.value.key is not None and row.value.offset is not None for row in rows):
+            # Their partitions are compared with those of their keys.
+            self._target = await with_partitioner(self._cluster, self._target, self._deadline())
         doubtful = [row.value for row in rows if await self._may_have_edited_key(row.value)]
         originals = await self._read([self._position(new) for new in doubtful])
         for row in rows:
@@ -120,10 +123,10 @@ class MessageRows:
                 raise Misuse(f"{self._name} has the partitions 0 to {self._count - 1}.")
             self._remark([NO_PARTITION], row.line)
             return partition % self._count if key is None else None
-        if self._count == 1 or (key is not None and partition == self._partition_for(key)):
+        if self._count == 1 or (key is not None and partition == self._target.partition_for(key)):
             return partition
         if key is not None and partition in (
-            self._partition_for(key, n) for n in self._earlier_counts
+            self._target.partition_for(key, n) for n in self._target.partition_counts
         ):
             return None  # it is from before a growth, which has moved its key
         if self._is_delayed:
@@ -142,7 +145,7 @@ class MessageRows:
         if key is None or new.offset is None or self._repartition or self._is_delayed:
             return False
         partition = await self._partitions.of(new)
-        is_usual = partition in (None, self._partition_for(key))
+        is_usual = partition in (None, self._target.partition_for(key))
         return not is_usual and (key, partition) not in self._stays
 
     async def _has_new_key(self, new: NewMessage, original: Record) -> bool:

@@ -179,7 +179,7 @@ async def alter(
     config = TopicConfig(**settings)
     if config == TopicConfig():
         raise click.UsageError("Name a setting to change, for example --retention 1d.")
-    effects = await _effects(engine, name, config.partitions)
+    effects = await _effects(engine, name, config.partitions, config.partitioner)
     note(*effects)
     if (dry_run or not yes) and (lost := await losses.of_altering(engine, name, config)):
         sentences = " ".join([await losses.contents_of(engine, name), *lost])
@@ -193,8 +193,10 @@ async def alter(
     return {**result, "effects": effects} if effects else result, text
 
 
-async def _effects(engine: StreamingEngine, name: str, partitions: int | None) -> list[str]:
-    from aegis_cluster.monitoring.growth_effects import effects_of_growth
+async def _effects(
+    engine: StreamingEngine, name: str, partitions: int | None, partitioner: str | None
+) -> list[str]:
+    from aegis_cluster.monitoring.growth_effects import effects_of_growth, require_partitioner
 
     if partitions is None:
         return []
@@ -202,6 +204,8 @@ async def _effects(engine: StreamingEngine, name: str, partitions: int | None) -
     info = engine.cluster.metadata.topics.get(name)
     if info is None or info.settings.kind != TOPIC_KIND or partitions <= len(info.partitions):
         return []
+    if partitioner is None:
+        await require_partitioner(engine, name)
     return await effects_of_growth(engine, name, partitions)
 
 

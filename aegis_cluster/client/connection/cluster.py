@@ -15,6 +15,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, Final, TypeVar
+from weakref import WeakValueDictionary
 
 from msgspec import UNSET
 
@@ -158,6 +159,8 @@ class ClusterClient:
         """The open consumers of queues, each of which keeps requests waiting at the nodes."""
         self.held_topics: dict[object, Callable[[str], bool]] = {}
         """For each subscriber that looks up its start, a test for the topics whose writes wait."""
+        self.partitioner_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """By topic, held while the controller is asked to fix its partitioner."""
         self._heard_at = 0.0
         """The time at which a node has last named the others."""
         self._nodes_timer: asyncio.TimerHandle | None = None

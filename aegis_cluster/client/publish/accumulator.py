@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.publish.batches import EXPLICIT, NO_KEYS, OpenBatch, PartitionBuffer
 from aegis_cluster.client.publish.columns import check_message, row_bytes
+from aegis_cluster.client.publish.partitioners import has_keys, with_partitioner
 from aegis_cluster.client.publish.pending import Pending
 from aegis_cluster.client.publish.posts import Posts
 from aegis_cluster.client.publish.rehashing import KeyLayouts
@@ -76,6 +77,8 @@ class Accumulator:
         info = self._cluster.metadata.topics.get(topic) if type(topic) is str else None
         if info is None or not self.sender.is_ready:
             info = await self.sender.find_topic(topic, deadline)
+        if row[1] is not None and info.awaits_partitioner(self._cluster.metadata.release):
+            info = await with_partitioner(self._cluster, info, deadline)
         try:
             while (batch := self._add_row(info, None, row, deadline, is_fixed)) is None:
                 deadline = await self.wait_for_space(deadline, is_fixed)
@@ -171,7 +174,7 @@ class Accumulator:
     def hashed_by(self, info: TopicInfo, rows: list[Any], partitions: list[int] | None) -> int:
         """The argument of `put` for rows with this result of `partitions_of`."""
         count = len(info.partitions)
-        if partitions is None and (count > 1 or not any(row[1] is not None for row in rows)):
+        if partitions is None and (count > 1 or not has_keys(rows)):
             return NO_KEYS
         return count
 
@@ -223,7 +226,7 @@ class Accumulator:
         if keys[0] is None and keys.count(None) == len(keys):
             return None
         keyless = self.partition_of(info, None)
-        return partitions_for(keys, len(info.partitions), keyless, info.settings.partitioner)
+        return partitions_for(keys, len(info.partitions), keyless, info.settings.placed_by)
 
     def partition_of(self, info: TopicInfo, key: bytes | None) -> int:
         """The partition of a record. Those without a key get the same one until its batch is

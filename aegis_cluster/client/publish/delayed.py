@@ -20,6 +20,7 @@ from aegis_cluster.basics.quantities import parse_duration
 from aegis_cluster.client.connection import coordinators
 from aegis_cluster.client.message import EPOCH, Message, Receipt, from_ms, from_record, now_ms
 from aegis_cluster.client.publish.columns import check_message, row_bytes
+from aegis_cluster.client.publish.partitioners import with_partitioner
 from aegis_cluster.client.publish.pending import Pending
 from aegis_cluster.errors import AegisError, CorruptRecord, KeyRequired, MessageTooLarge, Misuse
 from aegis_cluster.ids import DELAYED_TOPIC
@@ -181,7 +182,7 @@ async def send(
         value,
         list(headers),
         cluster.metadata.user,
-        partitioner=info.settings.partitioner,
+        partitioner=info.settings.placed_by,
     )
     batch, index = await add_schedule(cluster, accumulator, info.name, schedule, deadline)
     return _PendingDelayed(info.name, batch, index, session, when)
@@ -216,7 +217,7 @@ async def checked_topic(
         await cluster.refresh([info.name], deadline)  # it may have been altered
         info = cluster.metadata.topic(info.name)
         check_message(info, row_bytes(row), has_key=row[1] is not None)
-    return info
+    return info if row[1] is None else await with_partitioner(cluster, info, deadline)
 
 
 async def cancel(cluster: ClusterClient, message_id: str, deadline: float) -> bool:

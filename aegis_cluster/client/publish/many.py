@@ -20,6 +20,7 @@ from aegis_cluster.client.fixed_messages import list_in_lockstep
 from aegis_cluster.client.message import BatchReceipt, Message, Receipt, now_ms, to_row
 from aegis_cluster.client.publish.batches import EXPLICIT
 from aegis_cluster.client.publish.columns import check_message, row_bytes
+from aegis_cluster.client.publish.partitioners import has_keys, with_partitioner
 from aegis_cluster.errors import AegisError, Misuse, OutcomeUnknown, PartlyPublished
 from aegis_cluster.limits import BATCH_BYTES_DEFAULT, BUFFERED_RECORD_EXTRA_BYTES
 from aegis_cluster.wire.batch import check_row
@@ -214,6 +215,13 @@ class PublishManyCall:
             await self._add_part(self._info, partition, numbers, rows, EXPLICIT)
 
     async def _add_by_keys(self, numbers: Sequence[int], rows: list[Row]) -> None:
+        cluster = self._accumulator.sender.cluster
+        if self._info.awaits_partitioner(cluster.metadata.release) and has_keys(rows):
+            try:
+                self._info = await with_partitioner(cluster, self._info, self._deadline)
+            except AegisError as error:
+                self.outcomes.refused.update(dict.fromkeys(numbers, error))
+                return
         info = self._accumulator.layout_of(self._info)
         partitions = self._accumulator.partitions_of(info, rows)
         hashed_by = self._accumulator.hashed_by(info, rows, partitions)

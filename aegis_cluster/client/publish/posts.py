@@ -15,6 +15,7 @@ from weakref import WeakSet
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.publish.columns import check_message, check_size, row_bytes
+from aegis_cluster.client.publish.partitioners import has_keys, with_partitioner
 from aegis_cluster.errors import AegisError, BufferFull, RequestTimeout
 from aegis_cluster.host import system
 from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES, MESSAGE_BYTES_MAX, MIB
@@ -162,7 +163,7 @@ class Posts:
             self._take(queue)
         for topic in list(self._aside):
             info = self._known_topic(topic)
-            if info is not None and self._sender.is_ready:
+            if info is not None and self._can_place(info, self._aside[topic]):
                 self._batch_waiting(topic, info)
             else:  # the end of `asyncio.run` cancels every task
                 self._sender.tasks.once(("posted", topic), partial(self._find, topic))
@@ -233,11 +234,19 @@ class Posts:
             self._lose(queue, self._sender.ended())
             return
         info = self._known_topic(topic)
-        if info is None or not self._sender.is_ready or topic in self._aside:
+        if info is None or topic in self._aside or not self._can_place(info, [queue]):
             self._set_aside(queue)
             self._sender.tasks.once(("posted", topic), partial(self._find, topic))
         else:
             self._batch(queue, info)
+
+    def _can_place(self, info: TopicInfo, queues: list[PostQueue]) -> bool:
+        """Whether the messages can go into batches without a request."""
+        return self._sender.is_ready and not self._lacks_partitioner(info, queues)
+
+    def _lacks_partitioner(self, info: TopicInfo, queues: list[PostQueue]) -> bool:
+        is_open = info.awaits_partitioner(self._sender.cluster.metadata.release)
+        return is_open and any(has_keys(queue.items) for queue in queues)
 
     # ---- topics that are not known yet
 
@@ -267,6 +276,8 @@ class Posts:
             deadline = waiting[0].deadline
             try:
                 info = await self._sender.find_topic(topic, deadline)
+                if self._lacks_partitioner(info, self._aside.get(topic, [])):
+                    info = await with_partitioner(self._sender.cluster, info, deadline)
             except AegisError as error:
                 now = self.loop.time()
                 self._sender.allow_for_stall(now)

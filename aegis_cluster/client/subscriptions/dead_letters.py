@@ -14,12 +14,13 @@ from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
+from aegis_cluster.client.publish.partitioners import with_partitioner
 from aegis_cluster.client.subscriptions import letter_headers
 from aegis_cluster.client.subscriptions.overdue import report_names
 from aegis_cluster.client.subscriptions.settling import RELEASE, SettleDecision
 from aegis_cluster.client.subscriptions.settling_transaction import WRITE_S, transact
 from aegis_cluster.client.subscriptions.task_runs import TaskRun
-from aegis_cluster.errors import AegisError, Forbidden, TopicNotFound
+from aegis_cluster.errors import AegisError, Forbidden, InvalidTopic, TopicNotFound
 from aegis_cluster.limits import SUBSCRIPTION_REASON_CHARS_MAX
 from aegis_cluster.wire.batch import encode_batch
 from aegis_cluster.wire.messages.subscriptions import NO_RESULT, DeadLetterEntry, SettleDeadLetters
@@ -52,7 +53,9 @@ async def write_dead_letters(
             await session.calls.open("look", deadline)
         ).rules  # they may have changed meanwhile
         info = await session.calls.cluster.topic(rules.dead_letter, deadline)
-    except (TopicNotFound, Forbidden) as error:
+        if any(it.record is not None and it.record.key is not None for it in dead_letters):
+            info = await with_partitioner(session.calls.cluster, info, deadline)
+    except (TopicNotFound, Forbidden, InvalidTopic) as error:
         for original in dead_letters:
             _park(session, original, str(error))
         return

@@ -20,6 +20,7 @@ from msgspec import structs
 
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.client.message import ReceivedMessage, from_ms, from_record
+from aegis_cluster.client.publish.partitioners import with_partitioner
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions import letter_headers
@@ -526,6 +527,8 @@ class DeadLetters:
         older = [stored.task_header or stored.header_from_id for stored in page.letters]
         if older != headers and await self._keeps_task_states():
             headers = older
+        if any(stored.record.key is not None for stored in page.letters):
+            info = await with_partitioner(self._calls.cluster, info, self._deadline_of())
         rows = {
             stored.record.offset: _as_message(stored, header, info, self._calls)
             for stored, header in zip(page.letters, headers, strict=True)

@@ -24,6 +24,7 @@ from aegis_cluster.client.outputs import record_output_topic
 from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.client.publish.delayed import TIMESTAMP_AT_DELIVERY, DeliveryTime
 from aegis_cluster.client.publish.many import all_or_partly
+from aegis_cluster.client.publish.partitioners import with_partitioner
 from aegis_cluster.client.subscriptions.job import CURRENT_JOB
 from aegis_cluster.client.tasks.calls import task_calls, task_client_for_writing
 from aegis_cluster.client.tasks.ids import id_at, id_named, is_position
@@ -220,11 +221,13 @@ async def _store(
     session: Session, topic: str, row: Row, header: TaskHeader, naming: TaskNaming, deadline: float
 ) -> tuple[str, bool]:
     calls = await task_client_for_writing(session, topic, deadline)
-    return await calls.enqueue(*named_task(session, topic, row, header, naming), deadline)
+    return await calls.enqueue(
+        *await named_task(session, topic, row, header, naming, deadline), deadline
+    )
 
 
-def named_task(
-    session: Session, topic: str, row: Row, header: TaskHeader, naming: TaskNaming
+async def named_task(
+    session: Session, topic: str, row: Row, header: TaskHeader, naming: TaskNaming, deadline: float
 ) -> tuple[NamedTask, bytes]:
     """Return a checked task for its coordinator, with its encoded delayed message."""
     when = naming.when
@@ -233,8 +236,10 @@ def named_task(
     dated_ms = None if timestamp_ms == TIMESTAMP_AT_DELIVERY else timestamp_ms
     check_row(0, dated_ms or 0, headers)
     check_message(info, row_bytes(row), has_key=key is not None)
+    if key is not None:
+        info = await with_partitioner(session.cluster, info, deadline)
     times = when.delay_ms, when.at_ms, dated_ms
-    partitioner = info.settings.partitioner
+    partitioner = info.settings.placed_by
     schedule = SCHEDULE.encode(
         Schedule(info.identity, *times, key, value, list(headers), partitioner=partitioner)
     )

@@ -55,7 +55,7 @@ class StagedTasks:
         row, header, naming = task.prepare(session)
         await delayed.checked_topic(accumulator, session.cluster, task.topic, row, deadline)
         calls = await task_client_for_writing(session, task.topic, deadline)
-        named, schedule = named_task(session, task.topic, row, header, naming)
+        named, schedule = await named_task(session, task.topic, row, header, naming, deadline)
         staged = msgspec.structs.replace(
             SCHEDULE.decode(schedule), staged_task=msgspec.msgpack.encode(named)
         )

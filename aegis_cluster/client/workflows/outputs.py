@@ -9,6 +9,7 @@ from aegis_cluster.client.message import to_row
 from aegis_cluster.client.outputs import record_output_topic
 from aegis_cluster.client.publish.columns import check_message, row_bytes
 from aegis_cluster.client.publish.delayed import TIMESTAMP_AT_DELIVERY, DeliveryTime
+from aegis_cluster.client.publish.partitioners import with_partitioner
 from aegis_cluster.client.tasks.calls import task_client_for_writing
 from aegis_cluster.client.tasks.enqueueing import named_task
 from aegis_cluster.client.tasks.planned import ExpectedTask, PlannedTask
@@ -87,6 +88,8 @@ class Step:
             record_output_topic(topic)
             check_row(0, dated_ms or 0, encoded)
             check_message(info, row_bytes(row), has_key=encoded_key is not None)
+            if encoded_key is not None:
+                info = await with_partitioner(self.session.cluster, info, deadline)
             times = (when.delay_ms, when.at_ms, dated_ms)
             schedule = Schedule(
                 info.identity,
@@ -94,7 +97,7 @@ class Step:
                 encoded_key,
                 value,
                 list(encoded),
-                partitioner=info.settings.partitioner,
+                partitioner=info.settings.placed_by,
             )
             self._add(Mail(info.name, info.identity, Publish(SCHEDULE.encode(schedule))))
 
@@ -134,6 +137,7 @@ class Step:
 async def mail_for(session: Session, task: PlannedTask) -> Mail:
     """Return the note that enqueues a task. Raises the errors of `engine.enqueue`."""
     record_output_topic(task.topic)
-    calls = await task_client_for_writing(session, task.topic, session.deadline(None))
-    note = Enqueue(*named_task(session, task.topic, *task.prepare(session)))
+    deadline = session.deadline(None)
+    calls = await task_client_for_writing(session, task.topic, deadline)
+    note = Enqueue(*await named_task(session, task.topic, *task.prepare(session), deadline))
     return Mail(task.topic, calls.log, note)

@@ -24,6 +24,7 @@ from aegis_cluster.client.connection.retries import RETRY_BACKOFF
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.message_json import read_message, row_of
 from aegis_cluster.client.publish.columns import check_message, row_bytes
+from aegis_cluster.client.publish.partitioners import with_partitioner
 from aegis_cluster.client.read.scan import records_at
 from aegis_cluster.client.resending import Partitions, apply_edits, has_views
 from aegis_cluster.errors import (
@@ -100,6 +101,9 @@ class HttpPublisher:
         """Publish to the topic of the path. Raises only before anything is sent."""
         given = await _given_stamp(call)
         info = await call.topic()
+        if any(new.key is not None and new.partition is None for new in messages):
+            cluster = call.engine.cluster
+            info = await with_partitioner(cluster, info, cluster.deadline_in(WRITE_S))
         await call.turns.wait()
         with self._own_stamp() as gateway_stamp:
             publication = _Publication(call, info, messages, given or gateway_stamp)
@@ -202,9 +206,6 @@ class _Publication:
                 return
             slots = await self._store(slots, count)
 
-    def _counts(self) -> list[int]:
-        return [*map(len, self._info.growth.boundaries), len(self._info.partitions)]
-
     async def _count_after(self, tried: int) -> int:
         cluster = self._call.engine.cluster
         pauses = RetryDelays(RETRY_BACKOFF, self._deadline)
@@ -216,12 +217,14 @@ class _Publication:
             if cluster.now() >= self._deadline:
                 raise NotReady(f"The new partitions of {self._info.name} are not known here yet.")
             await pauses.wait()
-        return next(count for count in self._counts() if count > tried)
+        return next(count for count in self._info.partition_counts if count > tried)
 
     async def _store(self, slots: list[int], count: int) -> list[int]:
         """Store messages as among this number of partitions. Returns those that need more."""
         stamp = self._stamp
-        if count != self._counts()[0]:  # a partition may have a part of the request already
+        if (
+            count != self._info.partition_counts[0]
+        ):  # a partition may have a part of the request already
             stamp = stamp._replace(name=f"{count} {stamp.name}")
         by_partition: defaultdict[int, list[int]] = defaultdict(list)
         keyless = (stamp.producer_id + stamp.number) % count  # the same one in every repeat

@@ -33,6 +33,7 @@ from aegis_cluster.kafka.admin.config_values import (
 from aegis_cluster.topic_options import STORED_OPTIONS, TopicOption
 from aegis_cluster.wire import kafka_configs
 from aegis_cluster.wire.descriptions import TopicSettings, settings_with
+from aegis_cluster.wire.partitioner import AUTO
 from aegis_cluster.wire.topic_rules import check_settings
 
 DEFAULTS: Final = TopicSettings(retention_ms=StreamingConfig().default_retention_ms)
@@ -106,6 +107,7 @@ class WriteRules(NamedTuple):
     record_bytes_max: in a compressed batch.
     stamps: the time of the append replaces the timestamps.
     before_ms_max, after_ms_max: how far they may otherwise be from the broker's clock.
+    partitioner: that which has to explain the place of each key; "" if keys are not checked.
     """
 
     batch_bytes_max: int
@@ -114,6 +116,7 @@ class WriteRules(NamedTuple):
     stamps: bool
     before_ms_max: int
     after_ms_max: int
+    partitioner: str
 
 
 def write_rules(settings: TopicSettings) -> WriteRules:
@@ -131,6 +134,7 @@ def write_rules(settings: TopicSettings) -> WriteRules:
         kafka_configs.stamps_append_time(settings),
         span(BEFORE_MS),
         span(AFTER_MS),
+        settings.partitioner if settings.key_check == "on" and settings.partitioner != AUTO else "",
     )
 
 

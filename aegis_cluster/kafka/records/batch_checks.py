@@ -33,20 +33,28 @@ from aegis_cluster.wire.layout import (
     batch_header,
 )
 from aegis_cluster.wire.payload import without_wrong_headers
-from aegis_cluster.wire.records import NO_TIMESTAMP
+from aegis_cluster.wire.records import NO_TIMESTAMP, KeyPlace
 from aegis_cluster.wire.rewrite import packed_again
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.admin.topic_settings import WriteRules
+    from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.layout import BatchHeader
     from aegis_cluster.wire.protocol import WireBuffer
     from aegis_cluster.wire.records import Summary
+
+    Target = tuple[TopicInfo, int]
 
 NAMED_MAX: Final = 1_000
 """The most records that a refusal names as its reason (KIP-467)."""
 _FIRST_WITH_ZSTD: Final = 7
 _ATTRIBUTES: Final = CODEC_MASK | TRANSACTIONAL_BIT | CONTROL_BIT
 _TIME_MAX: Final = 2**63 - 1
+_SETTINGS: Final = {
+    "murmur2": "Set partitioner=murmur2_random in librdkafka, or use Java's default partitioner",
+    "crc32": "Set partitioner=consistent_random in librdkafka, or one of CRC-32 in other clients",
+    "fnv1a": "Set partitioner=fnv1a_random in librdkafka, or use Sarama's default partitioner",
+}
 
 
 class Checked(NamedTuple):
@@ -71,10 +79,17 @@ class BadRecords(Refusal):
         self.reasons = reasons
 
 
-def check(batch: WireBuffer, rules: WriteRules, version: int) -> Checked:
+class MisplacedKey(BadRecords):
+    """A client has another partitioner than the topic."""
+
+
+def check(
+    batch: WireBuffer, rules: WriteRules, version: int, target: Target | None = None
+) -> Checked:
     """Return the batch to store. Raises `InvalidBatch`, `MessageTooLarge`, `Refusal`.
 
     version: of the request.
+    target: its topic and partition, for the check of its keys.
     """
     if len(batch) > rules.batch_bytes_max:
         raise MessageTooLarge(
@@ -86,7 +101,10 @@ def check(batch: WireBuffer, rules: WriteRules, version: int) -> Checked:
         why = f"zstd needs version {_FIRST_WITH_ZSTD} of the request."
         raise Refusal(ErrorCode.UNSUPPORTED_COMPRESSION_TYPE, why)
     body = _unpacked(header, batch)
-    records = _validated(header, body)
+    if target is not None and rules.partitioner:
+        records = _validated_in(target, rules.partitioner, header, body)
+    else:
+        records = _validated(header, body, None)
     _check_rules(header, body, records, rules)
     # Usual records have the offset deltas 0, 1, 2, … and the length -1 for null.
     is_usual = records.is_usual and (
@@ -149,9 +167,30 @@ def _unpacked(header: BatchHeader, batch: WireBuffer) -> memoryview:
         raise InvalidBatch(f"A batch cannot be read: {error}.") from error
 
 
-def _validated(header: BatchHeader, body: memoryview) -> Summary:
+def _validated_in(
+    target: Target, partitioner: str, header: BatchHeader, body: memoryview
+) -> Summary:
+    """Raise `MisplacedKey` unless the topic's partitioner puts all keys into this partition."""
+    topic, partition = target
+    place = KeyPlace(partitioner, len(topic.partitions), partition)
+    records = _validated(header, body, place)
+    if records.misplaced < 0:
+        return records
+    # The client may know of a growth later than this gateway, or earlier.
+    for count in filter(None, [*topic.partition_counts[:-1], topic.growth.target]):
+        if _validated(header, body, place._replace(partitions=count)).misplaced < 0:
+            return records
+    why = (
+        f"Topic {topic.name} places keys by {partitioner}, and this producer puts a key into"
+        f" another partition, which breaks its order. {_SETTINGS[partitioner]}, and name no"
+        f" partition. Or allow it: `aegis topic alter {topic.name} --key-check off`."
+    )
+    raise MisplacedKey(ErrorCode.INVALID_RECORD, {records.misplaced: why})
+
+
+def _validated(header: BatchHeader, body: memoryview, place: KeyPlace | None) -> Summary:
     try:
-        records = codec.validate(header, body)
+        records = codec.validate(header, body, place)
     except ValueError as error:
         raise InvalidBatch(str(error)) from error
     earliest = records.earliest_ms

@@ -40,7 +40,7 @@ from aegis_cluster.kafka.messages.records import (
     ProduceResponse,
     TopicProduceResponse,
 )
-from aegis_cluster.kafka.records.batch_checks import BadRecords, check
+from aegis_cluster.kafka.records.batch_checks import BadRecords, MisplacedKey, check
 from aegis_cluster.kafka.records.plain_batches import PlainBatches
 from aegis_cluster.kafka.records.write_rules import TopicRules
 from aegis_cluster.kafka.security.access import GatewayAcls
@@ -221,7 +221,7 @@ class ProduceWriter:
                 return False
             item = write.items[len(write.routes)]
             route = routes[len(write.routes)]
-            topic = write.partitions[len(write.routes)][0]
+            topic, number = write.partitions[len(write.routes)]
             if checks_acls and not access.may(Kind.TOPIC, topic):
                 _forbid(write, access.refusal(Kind.TOPIC, topic))
                 continue
@@ -234,11 +234,14 @@ class ProduceWriter:
                 write.routes[-1] = _REFUSED
                 continue
             rules = self._rules.of(route.topic)
+            target = self._gateway.cluster.metadata.topics.get(topic, route.topic), number
             try:
-                item.batch, item.header, unpacked = check(item.batch, rules, write.version)
+                item.batch, item.header, unpacked = check(item.batch, rules, write.version, target)
                 item.is_stamped = rules.stamps
                 self._checked_bytes += unpacked
             except (AegisError, Refusal) as error:
+                if isinstance(error, MisplacedKey):  # some clients show only the code
+                    self._rules.refusals.warn(topic, f"A Kafka producer is refused. {error}")
                 _fail(item, error)
                 write.routes[-1] = _REFUSED
                 self._checked_bytes += (

@@ -9,11 +9,13 @@ The rule it protects: a changed setting reaches running producers as soon as the
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.changes import ChangeCursor
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
+from aegis_cluster.basics.text.repeated_warnings import RepeatedWarning
 from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.admin.topic_settings import write_rules
 from aegis_cluster.kafka.leaders import LeaderCache
@@ -38,6 +40,7 @@ class TopicRules:
         self._index = -1
         self._follower = ChangeCursor()  # a cursor in the list of changed topics
         self._rules: dict[str, WriteRules] = {}
+        self.refusals = RepeatedWarning(logging.getLogger(__name__))
 
     def are_current(self, partitions: Sequence[tuple[str, int]]) -> bool:
         """Whether `renew` has nothing to do for the topics of these partitions."""

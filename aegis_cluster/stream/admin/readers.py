@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.deployments.deployment import Deployment
 
 _TOPOLOGY: Final = ".__topology.changelog"
+_MOVES: Final = "moves the state of"
 
 
 class AffectedProcessor(NamedTuple):
@@ -27,6 +28,10 @@ class AffectedProcessor(NamedTuple):
     application_id: str
     effect: str
     stops: bool = False
+
+    @property
+    def moves_state(self) -> bool:
+        return _MOVES in self.effect
 
 
 async def affected_processors(engine: StreamingEngine, topic: str) -> list[AffectedProcessor]:
@@ -67,7 +72,7 @@ def _effect(stored: Deployment, topic: str) -> tuple[str, bool]:
             return f"stops: the state of {names} cannot follow its live table to other tasks", True
         return "rebuilds its live tables and views from its state, and then goes on", False
     if names := ", ".join(step.name for step in steps if not step.is_automatic):
-        return f"finishes the earlier records, moves the state of {names}, and goes on", False
+        return f"finishes the earlier records, {_MOVES} {names}, and goes on", False
     effect = "finishes the earlier records, and goes on"
     if stored.steps:
         effect += "; its state is behind a repartition topic, and stays in place"

@@ -146,7 +146,7 @@ async def ensure_layout(
     partitions = await sources_of(engine, topology)
     boundaries = {topic: _boundaries(engine, topic, count) for topic, count in partitions.items()}
     known = engine.cluster.metadata.topics
-    partitioners = {topic: known[topic].settings.partitioner for topic in partitions}
+    partitioners = {topic: known[topic].settings.placed_by for topic in partitions}
     message_bytes = {}
     for topic in topology.sink_topics:
         sink = await _existing(engine, topic, "writes to")
@@ -212,7 +212,7 @@ async def grown(engine: StreamingEngine, layout: TopicLayout, source: TopicInfo)
         layout,
         partitions=layout.partitions | {topic: count},
         boundaries=layout.boundaries | {topic: source.growth.boundaries},
-        partitioners=layout.partitioners | {topic: source.settings.partitioner},
+        partitioners=layout.partitioners | {topic: source.settings.placed_by},
     )
 
 

@@ -5,7 +5,7 @@ Frames follow a message's fields as raw parts, without encoding.
 
 from typing import Annotated, Any, Final
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from aegis_cluster.limits import SHARDS_PER_NODE_MAX, TOPIC_PARTITIONS_MAX
 from aegis_cluster.wire.messages.base import (
@@ -125,6 +125,18 @@ class AskCompacted(Request[Compacted]):
     clean_to: Number
 
 
+class KeySample(Message):
+    """Counts of some keys of a partition.
+
+    explained: by partitioner, how many of them it puts there.
+    has_remote: there are older records in remote storage, which were not read.
+    """
+
+    keys: Number
+    explained: dict[str, Number]
+    has_remote: bool
+
+
 class Fenced(Message):
     """The result of `FencePartitions` for one partition.
 
@@ -134,17 +146,22 @@ class Fenced(Message):
     code: Number
     log_start: Number
     end: Number
+    sample: KeySample | UnsetType = UNSET
 
 
 class FencePartitions(Request[Results]):
     """Have the leaders of these logs refuse keyed batches until an attempt to grow has ended.
 
     attempt: 0 only asks whether they could.
+    samples_keys: the results have a `sample`.
+    needs_space: a partition that takes no writes refuses.
     """
 
     api = Api.FENCE_PARTITIONS
     attempt: Number
     logs: Annotated[list[Log], Meta(min_length=1, max_length=TOPIC_PARTITIONS_MAX)]
+    samples_keys: bool = False
+    needs_space: bool = True
 
 
 class ShardState(Request[EmptyReply]):

@@ -176,6 +176,13 @@ class EnsureInternalTopic(Request[MetadataChanged]):
     name: Text
 
 
+class FixPartitioner(Request[MetadataChanged]):
+    """Choose a topic's `partitioner` and `key_check` by its stored keys, where they are `auto`."""
+
+    api = Api.FIX_PARTITIONER
+    name: Text
+
+
 class Finalized(Message):
     """The reply to `Finalize`.
 

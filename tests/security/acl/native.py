@@ -68,6 +68,7 @@ def cases(log):
             fields=["t", None, {"retention_ms": 10**9}],
             note="settings",
         ),
+        case(Api.FIX_PARTITIONER, WRITE, fields=["t"]),
         case(Api.DELETE_TOPIC, need("delete", "topic", "none"), fields=["none"]),
         case(
             Api.CHANGE_TOPICS,

@@ -49,7 +49,7 @@ SUBJECT = "/subjects/{subject}"
 TABLE = [
     Row("publish or enqueue", "producer scheduler owner",
         "PRODUCE RESTORE_BATCHES FEED_FENCE FEED_APPEND EVENT_RESERVE TASK_USE TASK_ENQUEUE"
-        " TASK_VALUES LOG_SEAL LOG_ERASE", "Produce",
+        " TASK_VALUES LOG_SEAL LOG_ERASE FIX_PARTITIONER", "Produce",
         ("POST /topics/{topic}/messages", "POST /ui/api/topics/{topic}/messages",
          "POST /topics/{topic}/streams/{stream}")),
     Row("cancel a delayed message", "producer scheduler owner", "LATER_CANCEL", "",

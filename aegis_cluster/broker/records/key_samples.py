@@ -1,0 +1,79 @@
+"""Counts how many of a partition's stored keys each partitioner explains."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Final
+
+from aegis_cluster.errors import NotReady
+from aegis_cluster.ids import LogIndex
+from aegis_cluster.limits import KIB, MIB
+from aegis_cluster.wire.batch import batch_header, decode_columns
+from aegis_cluster.wire.frame import FrameKind, frame_payload, iter_frames
+from aegis_cluster.wire.messages.peers import KeySample
+from aegis_cluster.wire.partitioner import PARTITIONERS
+
+if TYPE_CHECKING:
+    from aegis_cluster.broker.replica.partition import Partition
+    from aegis_cluster.errors import AegisError
+    from aegis_cluster.storage.types import ReadResult
+    from aegis_cluster.wire.descriptions import TopicInfo
+
+KEYS_MAX: Final = 100
+BYTES_MAX: Final = MIB
+RUN_BYTES: Final = 16 * KIB
+
+
+def sample_keys(
+    partition: Partition,
+    topic: TopicInfo,
+    done: Callable[[KeySample], None],
+    failed: Callable[[AegisError], None],
+) -> None:
+    """Read runs of frames, from the newest back in steps that double, until there are enough keys.
+    So a few reads also find keys that many records without one have followed."""
+    log = partition.log
+    number = partition.name.partition
+    first, last = log.first_index, partition.applied
+    start = partition.log_start_offset
+    has_remote = start < partition.local_start_offset
+    # By key, the numbers of partitions among which its producer may have chosen.
+    found: dict[bytes, list[int]] = {}
+
+    def read() -> ReadResult:
+        end, step, size = last, 1, 0
+        while True:
+            begin = LogIndex(max(first, end - step + 1))
+            run = log.read(begin, end, RUN_BYTES)
+            for offset, key in _keys_in(run):
+                counts = topic.partition_counts[: topic.growth.generation_of(number, offset) + 1]
+                if offset >= start and len(found) < KEYS_MAX and (number or 1 not in counts):
+                    found.setdefault(key, counts)
+            end, step, size = LogIndex(begin - 1), 2 * step, size + len(run.data)
+            if end < first or size >= BYTES_MAX or len(found) == KEYS_MAX:
+                return run
+
+    def answer(result: ReadResult | None) -> None:
+        if result is None:
+            failed(NotReady(f"The records of {partition.name} could not be read."))
+            return
+        explained = {
+            name: sum(any(hashed(key) % n == number for n in ns) for key, ns in found.items())
+            for name, hashed in PARTITIONERS.items()
+        }
+        done(KeySample(len(found), explained, has_remote))
+
+    if partition.local_start_offset >= partition.high_watermark or last < first:
+        done(KeySample(0, {}, has_remote))
+    else:
+        partition.integrity.read_in_thread(read, answer)
+
+
+def _keys_in(run: ReadResult) -> Iterator[tuple[int, bytes]]:
+    """librdkafka places an empty key at random, so it says nothing."""
+    for position, frame in iter_frames(run.data):
+        batch = frame_payload(run.data, frame, position)
+        if frame.kind is FrameKind.DATA and not batch_header(batch).is_control:
+            columns = decode_columns(bytes(batch))
+            pairs = zip(columns.offsets, columns.keys, strict=True)
+            yield from ((offset, key) for offset, key in pairs if key)

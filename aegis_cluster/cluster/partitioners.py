@@ -1,0 +1,87 @@
+"""The controller's decisions about a topic's partitioner, from samples of its stored keys."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from aegis_cluster.cluster.metadata import AlterTopic
+from aegis_cluster.errors import InvalidTopic
+from aegis_cluster.wire.partitioner import AUTO, MURMUR2, PARTITIONERS, best_partitioner
+from aegis_cluster.wire.restored_batches import RESTORE_TOKEN
+
+if TYPE_CHECKING:
+    from aegis_cluster.cluster.metadata import Command
+    from aegis_cluster.cluster.metadata_table import MetadataTable
+    from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
+    from aegis_cluster.wire.messages.peers import KeySample
+
+
+def suffice(table: MetadataTable, samples: Sequence[KeySample]) -> bool:
+    """Whether the samples of only some partitions can stand for all."""
+    return any(sample.keys for sample in samples) or (bool(samples) and not _serves_kafka(table))
+
+
+def fix(table: MetadataTable, seen: TopicInfo, samples: Sequence[KeySample]) -> AlterTopic | None:
+    """Decide how a topic places and checks keys, now that a native client writes some.
+
+    Raises `InvalidTopic` if that client would put stored keys into a second partition.
+    """
+    info = table.topics.get(seen.name)
+    if info is None or info.identity != seen.identity or not info.awaits_partitioner(table.release):
+        return None
+    settings = info.settings
+    keys, explained = _total(samples)
+    candidates = PARTITIONERS if settings.partitioner == AUTO else [settings.partitioner]
+    found = best_partitioner(keys, {name: explained[name] for name in candidates})
+    is_hidden = not keys and any(sample.has_remote for sample in samples) and _serves_kafka(table)
+    # Its writers may have disagreed for years, and an upgrade or a restore stops none of them.
+    is_older = info.identity < table.first_checked_log or info.token.startswith(RESTORE_TOKEN)
+    if not is_older and settings.key_check == AUTO:
+        if found is None:
+            raise _unknown_placement(info, f"follow no single one of {', '.join(candidates)}")
+        if is_hidden and settings.partitioner == AUTO:
+            raise _unknown_placement(info, "are all in remote storage")
+    found = found or next(iter(candidates))
+    key_check = settings.key_check
+    if key_check == AUTO:
+        key_check = "on" if explained[found] == keys and not is_older else "off"
+    return AlterTopic(info.name, replace(settings, partitioner=found, key_check=key_check))
+
+
+def given_before_growth(info: TopicInfo, wanted: TopicSettings) -> list[Command]:
+    """Set a partitioner that is given together with more partitions. Processors move their state by
+    it as soon as they see these."""
+    if wanted.partitioner == info.settings.partitioner:
+        return []
+    return [AlterTopic(info.name, replace(info.settings, partitioner=wanted.partitioner))]
+
+
+def found_before_growth(info: TopicInfo, samples: Sequence[KeySample]) -> list[Command]:
+    """Name the partitioner by which processors move their state, unless that is the usual one."""
+    found = best_partitioner(*_total(samples))
+    if info.settings.partitioner != AUTO or found in (None, MURMUR2):
+        return []
+    return [AlterTopic(info.name, replace(info.settings, partitioner=found or AUTO))]
+
+
+def _total(samples: Sequence[KeySample]) -> tuple[int, Counter[str]]:
+    explained = Counter(
+        {name: sum(sample.explained.get(name, 0) for sample in samples) for name in PARTITIONERS}
+    )
+    return sum(sample.keys for sample in samples), explained
+
+
+def _serves_kafka(table: MetadataTable) -> bool:
+    return any(node.listeners for node in table.nodes.values())
+
+
+def _unknown_placement(info: TopicInfo, what: str) -> InvalidTopic:
+    return InvalidTopic(
+        f"Cannot tell where a key of topic {info.name!r} belongs: its stored keys {what}. Choose"
+        f" with `aegis topic alter {info.name} --partitioner murmur2` (or crc32, or fnv1a). Add"
+        " `--key-check off` if Kafka clients are to place keys in their own way.",
+        topic=info.name,
+    )

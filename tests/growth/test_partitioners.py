@@ -1,0 +1,145 @@
+"""A topic finds its partitioner in its stored keys, and native and Kafka clients keep to it."""
+
+import pytest
+
+from aegis_cluster import versions
+from aegis_cluster.client.publish.many import PartitionedMessage
+from aegis_cluster.errors import InvalidTopic
+from aegis_cluster.wire.partitioner import PARTITIONERS, partition_for
+from tests.growth.rig import KEYS, TOPIC, described, in_cluster, read_all, round_of
+
+
+async def write_as(engine, partitioner, count=2, keys=KEYS):
+    """Name the partitions, as Kafka's clients do."""
+    placed = [
+        PartitionedMessage(key, "old", partition=partition_for(key.encode(), count, partitioner))
+        for key in keys
+    ]
+    await engine.publish_many(TOPIC, placed)
+
+
+async def choice(engine):
+    settings = (await described(engine)).settings
+    return settings.partitioner, settings.key_check
+
+
+async def publish(engine):
+    for key in KEYS:
+        await engine.publish(TOPIC, "new", key=key)
+
+
+async def publish_many(engine):
+    await engine.publish_many(TOPIC, round_of("new"))
+
+
+async def post(engine):
+    async with engine.producer() as producer:
+        for key in KEYS:
+            producer.post(TOPIC, "new", key=key)
+
+
+async def in_transaction(engine):
+    async with engine.producer(transactional_id="x") as producer, producer.transaction() as tx:
+        await tx.send_many(TOPIC, round_of("new"))
+
+
+async def delayed(engine):
+    for key in KEYS:
+        await engine.publish(TOPIC, "new", key=key, delay="100ms")
+
+
+async def named_tasks(engine):
+    for key in KEYS:
+        await engine.enqueue(TOPIC, "new", key=key, id=key)
+
+
+async def assert_no_key_is_split(engine):
+    messages = await read_all(engine)
+    assert len([message for message in messages if message.key]) == 2 * len(KEYS)
+    assert len({(it.key, it.partition) for it in messages if it.key}) == len(KEYS)
+
+
+@pytest.mark.parametrize(
+    ("write", "partitioner"),
+    [
+        *((publish, name) for name in PARTITIONERS),
+        *((write, "crc32") for write in (publish_many, post, in_transaction, delayed, named_tasks)),
+    ],
+)
+def test_the_first_keyed_write_follows_the_stored_keys(write, partitioner):
+    async def work(_, engine):
+        await write_as(engine, partitioner)
+        await engine.publish(TOPIC, "without a key")
+        assert await choice(engine) == ("auto", "auto")
+        await write(engine)
+        await assert_no_key_is_split(engine)
+        assert await choice(engine) == (partitioner, "on")
+
+    in_cluster(work, nodes=1)
+
+
+def test_keys_are_found_behind_many_messages_without_one():
+    async def work(_, engine):
+        await write_as(engine, "fnv1a")
+        for _ in range(150):
+            await engine.publish_many(TOPIC, [PartitionedMessage(partition=n) for n in (0, 1)])
+        await publish_many(engine)
+        await assert_no_key_is_split(engine)
+
+    in_cluster(work, nodes=1)
+
+
+def test_a_growth_finds_the_partitioner_and_checks_nobody():
+    async def work(_, engine):
+        await write_as(engine, "crc32")
+        await engine.alter_topic(TOPIC, partitions=5)
+        assert await choice(engine) == ("crc32", "auto")
+        await write_as(engine, "crc32", 2, ["late"])
+        await write_as(engine, "crc32", 5, KEYS[:5])
+        await publish_many(engine)
+        assert await choice(engine) == ("crc32", "on")
+
+    in_cluster(work)
+
+
+def test_keys_that_no_partitioner_explains_leave_the_choice_to_the_user():
+    async def work(_, engine):
+        await engine.publish_many(TOPIC, [PartitionedMessage(key, partition=1) for key in KEYS])
+        for write in (publish, publish_many, post):
+            with pytest.raises(InvalidTopic, match="alter prices --partitioner murmur2"):
+                await write(engine)
+        assert len(await read_all(engine)) == len(KEYS)
+        await engine.alter_topic(TOPIC, partitioner="murmur2", key_check="off")
+        await publish_many(engine)
+        assert await choice(engine) == ("murmur2", "off")
+
+    in_cluster(work, nodes=1)
+
+
+def test_a_few_stray_keys_stop_no_producer():
+    async def work(_, engine):
+        await write_as(engine, "crc32")
+        stray = PartitionedMessage("k", partition=1 - partition_for(b"k", 2, "crc32"))
+        await engine.publish_many(TOPIC, [stray])
+        await publish_many(engine)
+        assert await choice(engine) == ("crc32", "off")
+
+    in_cluster(work, nodes=1)
+
+
+@pytest.mark.parametrize(
+    ("writers", "found"),
+    [([], "murmur2"), (["crc32"], "crc32"), (["crc32", "murmur2"], "murmur2")],
+)
+def test_the_upgrade_stops_no_producer(writers, found):
+    async def work(_, engine):
+        for partitioner in writers:
+            await write_as(engine, partitioner)
+        await engine.cluster.finalize("", engine.deadline(None))
+        await publish_many(engine)
+        assert await choice(engine) == (found, "off")
+        await engine.create_topic("newer", partitions=2)
+        await engine.publish("newer", 1, key="k")
+        assert (await described(engine, "newer")).settings.key_check == "on"
+
+    in_cluster(work, nodes=1, finalized=versions.FLOOR)
