@@ -80,6 +80,8 @@ class Peer:
     is_librdkafka: bool = False
     failed_searches: int = 0
     """The number of this client's requests in a row that have found no coordinator."""
+    guesses: int = 0
+    """How often it was sent to a broker that may know more."""
     is_closed: bool = False
     on_close: dict[object, Callable[[], None]] = field(default_factory=dict)
     """The callbacks that run when the connection closes, by their owners."""

@@ -49,7 +49,7 @@ from aegis_cluster.wire.topic_rules import is_topic_name
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import LogId, NodeId
-    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
+    from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers, Peer
     from aegis_cluster.kafka.leaders import LeaderAndTerm
     from aegis_cluster.kafka.messages.cluster import MetadataRequestTopic
     from aegis_cluster.kafka.security.access import Access
@@ -61,6 +61,7 @@ _KEYS: Final = {0: Kind.GROUP, 1: Kind.TRANSACTIONAL_ID}
 _BROKERS: Final = 1
 """The type of endpoint that clients use; the other one is for Kafka's controllers."""
 _REFUSED: Final = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+_NO_COORDINATOR: Final = ErrorCode.COORDINATOR_NOT_AVAILABLE
 _NAMELESS_SINCE: Final = 12
 SEARCHES_MAX: Final = 3
 """After so many failed searches for a coordinator, librdkafka waits until a connection changes."""
@@ -86,9 +87,8 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
     if caller.connection.is_librdkafka:
         # Adds brokers that went down lately: librdkafka hangs if its coordinator leaves the list.
         brokers = sorted(brokers + gateway.brokers.lately_reached_by(listener))
-    should_switch = caller.connection.is_librdkafka and gateway.brokers.is_cut_off
-    if (should_switch or gateway.brokers.is_isolated) and any(map(_lacks_leader, topics)):
-        _close_after_response(caller, "No majority answers this node in time")
+    if gateway.brokers.is_cut_off:
+        _send_elsewhere(gateway, caller, topics)
     if caller.version < _NAMELESS_SINCE:
         for topic in topics:
             topic.name = topic.name or ""
@@ -107,14 +107,39 @@ async def metadata(gateway: Gateway, caller: Caller, request: MetadataRequest) -
     )
 
 
+def _send_elsewhere(gateway: Gateway, caller: Caller, topics: list[MetadataResponseTopic]) -> None:
+    """Make a client that lacks a leader ask another broker. However little a broker knows,
+    librdkafka keeps asking the one that it has used last, and others one whose connection is idle.
+    """
+    is_librdkafka = caller.connection.is_librdkafka
+    if is_librdkafka and (guess := _guess(gateway, caller.connection)):
+        for topic in topics:
+            topic.partitions = [
+                row if row.leader_id >= 0 else replace(row, leader_id=guess[0])
+                for row in topic.partitions
+            ]
+    if (is_librdkafka or gateway.brokers.is_isolated) and any(map(_lacks_leader, topics)):
+        _close_after_response(caller, "No majority answers this node in time")
+
+
+def _guess(gateway: Gateway, peer: Peer) -> tuple[NodeId, str, int] | None:
+    """Return each broker in turn, for librdkafka to try; this one only if it is alone.
+
+    Closing would move it too. But if that was its last connection, it reports that all brokers are
+    down, and then waits for ever for a coordinator that it has discarded (librdkafka#5511).
+    """
+    brokers = gateway.brokers.reached_by(peer.listener)
+    others = [broker for broker in brokers if broker[0] != gateway.node] or brokers
+    peer.guesses += 1
+    return others[peer.guesses % len(others)] if others else None
+
+
 def _lacks_leader(topic: MetadataResponseTopic) -> bool:
     is_unknown = topic.error_code == ErrorCode.LEADER_NOT_AVAILABLE
     return is_unknown or any(row.leader_id < 0 for row in topic.partitions)
 
 
 def _close_after_response(caller: Caller, why: str) -> None:
-    """End the connection after this answer. However little a broker knows, librdkafka keeps asking
-    the one that it has used last, and other clients one whose connection is idle."""
     caller.connection.refusal = f"{why}, so the client should ask another broker."
 
 
@@ -263,10 +288,16 @@ async def find_coordinator(
                 coordinators[number] = _no_coordinator(key, *refusal_of(refusal))
     peer = caller.connection
     codes = (coordinator.error_code for coordinator in coordinators)
-    has_failed = ErrorCode.COORDINATOR_NOT_AVAILABLE in codes
+    has_failed = _NO_COORDINATOR in codes
     peer.failed_searches = peer.failed_searches + 1 if has_failed else 0
-    is_stuck = peer.is_librdkafka and peer.failed_searches >= SEARCHES_MAX
-    if is_stuck or (has_failed and gateway.brokers.is_isolated):
+    if peer.is_librdkafka:
+        if peer.failed_searches >= SEARCHES_MAX and (guess := _guess(gateway, peer)):
+            coordinators = [
+                Coordinator(it.key, *guess) if it.error_code == _NO_COORDINATOR else it
+                for it in coordinators
+            ]
+            peer.failed_searches = 0
+    elif has_failed and gateway.brokers.is_isolated:
         _close_after_response(caller, "This node knows no coordinator")
     if caller.version >= 4:
         return FindCoordinatorResponse(coordinators=coordinators)

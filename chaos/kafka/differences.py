@@ -403,9 +403,10 @@ _BROKERS: Final = (
     ),
     Difference(
         "a broker that finds no coordinator three times, or is cut off and knows no leader",
-        "Answers, and then closes librdkafka's connection, so that it asks another broker. After"
-        " 3 s of a cut, it does so with all clients, names another broker as the controller, and"
-        " answers `LEADER_NOT_AVAILABLE` for unknown topics.",
+        "Names another broker to librdkafka, so that it asks there, and closes its connection only"
+        " if it names an unknown topic. After 3 s of a cut, it closes the connections of other"
+        " clients once it has answered, names another broker as the controller, and answers"
+        " `LEADER_NOT_AVAILABLE` for unknown topics.",
         "Only answers.",
     ),
     Difference(

@@ -203,10 +203,18 @@ def test_librdkafka_hears_of_a_cut_off_broker_until_it_has_forgotten_its_coordin
     "question", [MetadataRequest(None), FindCoordinatorRequest(coordinator_keys=["billing"])]
 )
 def test_a_cut_off_broker_sends_clients_away(question, software):
-    async def keep_asking(line):
-        for _ in range(SEARCHES_MAX + 1):
+    """librdkafka must keep its connection: if it loses its last one, its transactions hang."""
+
+    async def named_brokers(line):
+        named = set()
+        for _ in range(2 * SEARCHES_MAX):
             line.send(question)
-            await line.receive_any()
+            answer = await line.receive_any()
+            if isinstance(question, MetadataRequest):
+                named |= {row.leader_id for topic in answer.topics for row in topic.partitions}
+            else:
+                named |= {coordinator.node_id for coordinator in answer.coordinators}
+        return named
 
     async def main():
         await create_orders(world, partitions=3)
@@ -217,8 +225,11 @@ def test_a_cut_off_broker_sends_clients_away(question, software):
             await line.insist("before the cut", question)
             world.network.cut([(1, 3), (2, 3), (3, 1), (3, 2)], break_after_us=1)
             await asyncio.sleep(NOTICED_S)
-            with pytest.raises((ConnectionError, EOFError)):
-                await keep_asking(line)
+            if software == "librdkafka":
+                assert await named_brokers(line) >= {1, 2}
+            else:
+                with pytest.raises((ConnectionError, EOFError)):
+                    await named_brokers(line)
 
     with simulated(1) as world:
         world.run(main())
