@@ -59,7 +59,10 @@ def topic_info(
     placed = tuple(
         PartitionInfo(number, LogId(first_log + number), (MEMBER,)) for number in range(partitions)
     )
-    return TopicInfo(name, TopicSettings(max_message_bytes=max_message_bytes), placed)
+    settings = TopicSettings(
+        max_message_bytes=max_message_bytes, partitioner="murmur2", key_check="on"
+    )
+    return TopicInfo(name, settings, placed)
 
 
 class FakeNode:

@@ -2,9 +2,13 @@
 
 import pytest
 
-from aegis_cluster import versions
+from aegis_cluster import Background, versions
 from aegis_cluster.client.publish.many import PartitionedMessage
+from aegis_cluster.cluster import growth
 from aegis_cluster.errors import InvalidTopic
+from aegis_cluster.monitoring import growth_effects
+from aegis_cluster.monitoring.growth_effects import require_partitioner
+from aegis_cluster.stream import Count, StreamProcessor
 from aegis_cluster.wire.partitioner import PARTITIONERS, partition_for
 from tests.growth.rig import KEYS, TOPIC, described, in_cluster, read_all, round_of
 
@@ -100,6 +104,53 @@ def test_a_growth_finds_the_partitioner_and_checks_nobody():
         assert await choice(engine) == ("crc32", "on")
 
     in_cluster(work)
+
+
+def test_a_silent_partition_stops_no_first_write_to_the_others():
+    async def work(world, engine):
+        await write_as(engine, "crc32")
+        info = await described(engine)
+        (lost,) = [it for it in info.partitions if it.replicas[0].node == 2] or info.partitions[:1]
+        world.nodes[lost.replicas[0].node - 1].kill()
+        key = next(k for k in KEYS if partition_for(k.encode(), 2, "crc32") != lost.partition)
+        assert (await engine.publish(TOPIC, "new", key=key)).partition != lost.partition
+        assert await choice(engine) == ("crc32", "on")
+
+    in_cluster(work, replication_factor=1)
+
+
+def test_one_partition_of_kafkas_producers_does_not_show_where_state_has_to_move(monkeypatch):
+    async def kafka_writers(*_):
+        return ["Kafka producers have written here."]
+
+    async def work(_, engine):
+        await engine.create_topic("clicks")
+        await engine.create_topic("counted")
+        processor = StreamProcessor(engine, "counter")
+        processor.source("clicks").aggregate(Count(), name="counts").sink("counted")
+        async with Background(engine, processor):
+            await require_partitioner(engine, "clicks")
+            monkeypatch.setattr(growth_effects, "_writers", kafka_writers)
+            with pytest.raises(InvalidTopic, match="Add `--partitioner crc32`"):
+                await require_partitioner(engine, "clicks")
+
+    in_cluster(work, nodes=1)
+
+
+def test_a_partitioner_that_is_given_with_a_growth_is_set_first(monkeypatch):
+    seen = []
+
+    def finish(table, topic, *rest, finish=growth.finish):
+        seen.append(table.topics[topic.name].settings.partitioner)
+        return finish(table, topic, *rest)
+
+    async def work(_, engine):
+        await engine.alter_topic(TOPIC, partitions=4, partitioner="crc32")
+        assert await choice(engine) == ("crc32", "on")
+
+    monkeypatch.setattr(growth, "finish", finish)
+    in_cluster(work, nodes=1)
+    assert seen == ["crc32"]
 
 
 def test_keys_that_no_partitioner_explains_leave_the_choice_to_the_user():

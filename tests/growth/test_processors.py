@@ -636,8 +636,6 @@ def test_state_follows_the_partitioner_of_its_topic(place: Place, tmp_path: Path
             keys = [key for key in KEYS if partition_for(key.encode(), 2, "crc32") == partition]
             await send_to(engine, partition, keys)
         await engine.alter_topic("grown", partitions=5)
-        await failure_of(shop.app(total, "grown"), "aegis topic alter grown --partitioner crc32")
-        await engine.alter_topic("grown", partitioner="crc32")
         await engine.publish_many("grown", [Message(key, {"n": 1}) for key in KEYS])
         await finish([await shop.app(total, "grown").start()])
         assert await shop.results("grown") == {key: [1, 2] for key in KEYS}
