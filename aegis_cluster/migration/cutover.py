@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Final
@@ -21,10 +20,11 @@ from aegis_cluster.migration.access import copy_access
 from aegis_cluster.migration.blockers import Observation, blockers_of, observe
 from aegis_cluster.migration.comparing import compare
 from aegis_cluster.migration.copying import plan_topics
-from aegis_cluster.migration.groups import GroupMove, moving_groups
+from aegis_cluster.migration.groups import GroupMove, lowered_offsets, moving_groups
 from aegis_cluster.migration.importer import KafkaImport
+from aegis_cluster.migration.late_records import LateRecords
 from aegis_cluster.migration.named_schemas import NamedSchemas
-from aegis_cluster.migration.schemas import copy_schemas, read_registry
+from aegis_cluster.migration.schemas import copy_schemas, modes_left_behind, read_registry
 from aegis_cluster.migration.source import OutOfRange
 from aegis_cluster.migration.status import StatusStore, TopicStatus, cutover_key
 from aegis_cluster.migration.target import REQUEST_S
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from aegis_cluster.migration.options import ImportOptions
     from aegis_cluster.migration.planning import TopicPlan
     from aegis_cluster.migration.ranges import SourceRange
-    from aegis_cluster.migration.source import ImportSource
+    from aegis_cluster.migration.source import ImportSource, SourceTopic
 
 QUIET_S: Final = 6.0
 """Longer than the usual interval between a consumer's commits."""
@@ -114,29 +114,29 @@ class Cutover:
         await self._check_groups(groups)
         await self._check_settings(plans, copies)
         await self._copy_the_others(await self._compare(copies))
+        await self._check_topics(plans)
         _refuse_changes(quiet, await self._observe(partitions))
+        self._result.remarks += lowered_offsets(quiet.groups, copies)
         await self._note_groups(copies, groups)
         for group in groups:
             self._result.remarks += await group.commit()
             self._result.groups.append(group.group.name)
         await self._open(copies, groups)
 
+    async def _check_topics(self, plans: list[TopicPlan]) -> None:
+        """The offsets show neither an added partition, nor a topic that was created again."""
+        planned = {plan.source.name: plan.source for plan in plans}
+        found = await self._source.topics(planned)
+        if _shapes(found) != _shapes(planned):
+            _refuse(["Kafka's topics or partitions have changed meanwhile."])
+
     async def _observe(self, partitions: list[TopicPartition]) -> Observation:
         return await observe(self._source, partitions, self._options)
 
     async def _check_open(self, plans: list[TopicPlan]) -> None:
-        """Name the records that Kafka has got after an earlier cutover."""
         self._result.open_already = [plan.source.name for plan in plans]
-        statuses = await self._store.read()
-        late: defaultdict[str, int] = defaultdict(int)
-        for (topic, number), bounds in (await self._source.bounds(_partitions_of(plans))).items():
-            if (done := statuses.get(cutover_key(topic))) and number < len(done.ends):
-                late[topic] += bounds.end - done.ends[number]
-        self._result.remarks += [
-            f"Kafka's {topic} has got {count:,} offsets since its cutover, which are not here."
-            for topic, count in late.items()
-            if count > 0
-        ]
+        late = LateRecords(self._engine, self._source)
+        self._result.remarks += await late.settle([plan.source for plan in plans], self._options)
 
     async def _copy_rest(
         self, partitions: list[TopicPartition], quiet: Observation
@@ -189,6 +189,7 @@ class Cutover:
             theirs.last_id = max(theirs.last_id, *ids)
         if theirs.last_id:
             await copy_schemas(session, theirs)
+        self._result.remarks += modes_left_behind(theirs)
         self._result.remarks += await copy_access(self._cluster, self._source, self._options)
 
     async def _check_settings(
@@ -301,6 +302,10 @@ class Cutover:
 
 def _partitions_of(plans: list[TopicPlan]) -> list[TopicPartition]:
     return [partition for plan in plans for partition in plan.source.all_partitions]
+
+
+def _shapes(topics: Mapping[str, SourceTopic]) -> dict[str, tuple[str, int]]:
+    return {name: (topic.identity, topic.partitions) for name, topic in topics.items()}
 
 
 def _refuse_changes(before: Observation, after: Observation) -> None:

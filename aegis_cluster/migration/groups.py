@@ -44,6 +44,17 @@ def moving_groups(groups: Sequence[SourceGroup], copies: Copies) -> list[SourceG
     return moving
 
 
+def lowered_offsets(groups: Sequence[SourceGroup], copies: Copies) -> list[str]:
+    """Return a remark for each offset that `moving_groups` lowers."""
+    return [
+        f"Group {group.name} has the offset {offset} in Kafka's {partition}, beyond its end."
+        f" Here it continues at {copies[partition].end}."
+        for group in groups
+        for partition, (offset, _) in sorted(group.offsets.items())
+        if partition in copies and offset > copies[partition].end
+    ]
+
+
 class GroupMove:
     """One group, and the offsets that it has here in the topics that move."""
 

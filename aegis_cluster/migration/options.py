@@ -19,6 +19,7 @@ class ImportOptions:
     skip_checks: `groups`: go on although the login may not see all groups. `schemas`: go on
         although records seem to name schemas that are not found.
     replace_offsets: overwrite the offsets that a group has here in the selected topics.
+    late_records: `copy` or `drop` the records that the source has got after a cutover.
     acls, quotas: whether to copy those.
     """
 
@@ -32,6 +33,7 @@ class ImportOptions:
     replace_offsets: bool = False
     acls: bool = False
     quotas: bool = False
+    late_records: str | None = None
 
     @property
     def needs_all_groups(self) -> bool:

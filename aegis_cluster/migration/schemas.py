@@ -12,6 +12,7 @@ import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from http.client import HTTPException
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,6 +26,7 @@ from aegis_cluster.migration.source import OutOfRange
 from aegis_cluster.migration.target import REQUEST_S, local_topics
 from aegis_cluster.schemas import records
 from aegis_cluster.schemas.decisions import RegistryDecision
+from aegis_cluster.schemas.model import MODES
 from aegis_cluster.schemas.registry import GLOBAL, Registry
 from aegis_cluster.schemas.store import SchemaStore
 from aegis_cluster.wire.topic_rules import is_topic_name
@@ -35,6 +37,8 @@ if TYPE_CHECKING:
 
 RECORDS_AT_ONCE: Final = 500
 HTTP_S: Final = 30.0
+_OWN: Final = "schema.registry."
+"""Java's serializers prefer the properties with this prefix."""
 _CONTEXT: Final = re.compile(r":\.[^:]*:")
 
 
@@ -90,6 +94,18 @@ def missing_records(theirs: Registry, ours: Registry) -> list[records.Record]:
     return missing
 
 
+def modes_left_behind(theirs: Registry) -> list[str]:
+    """Return a remark for each mode that is not the usual one. None is copied, because a registry
+    is often made read-only just for its move."""
+    remarks = []
+    for subject in theirs.having("MODE"):
+        mode = (theirs.setting("MODE", subject) or {}).get("mode", MODES[0])
+        if mode != MODES[0]:
+            what = "registry" if subject == GLOBAL else f"subject {subject}"
+            remarks.append(f"Kafka's {what} has the mode {mode}, which is not copied.")
+    return remarks
+
+
 async def check_schemas(session: Session, theirs: Registry) -> None:
     """Raise `SourceError` if a schema cannot keep its id. It changes nothing."""
     store = SchemaStore(session)
@@ -124,6 +140,8 @@ class _HttpRegistry:
             raise SourceError(
                 f"The registry's URL {without_passwords(url)} lacks http:// or https://."
             )
+        own = (name for name in properties if name.startswith(_OWN))
+        properties = {**properties, **{name.removeprefix(_OWN): properties[name] for name in own}}
         login, _, host = parts.netloc.rpartition("@")
         login = urllib.parse.unquote(login) or properties.get("basic.auth.user.info", "")
         self._login = f"Basic {base64.b64encode(login.encode()).decode()}" if login else ""
@@ -137,6 +155,8 @@ class _HttpRegistry:
 
     def read(self) -> Iterator[records.Record]:
         yield from self._config(GLOBAL, "/config")
+        with suppress(SourceError, SourceUnavailable):  # it only adds a remark
+            yield records.setting_record("MODE", GLOBAL, self._get("/mode"))
         # Redpanda 24 takes the prefix literally, and Confluent's leaves out contexts without it.
         subjects = sorted({*self._subjects(""), *self._subjects("&subjectPrefix=:*:")})
         contexts = {found[0] for name in subjects if (found := _CONTEXT.match(name))}

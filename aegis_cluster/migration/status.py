@@ -75,10 +75,12 @@ class StatusStore(TopicFollower):
             await create_topic(
                 engine.session, STATUS_TOPIC, CONFIG, deadline, exist_ok=True, role=PROCESSOR
             )
-        messages = [
-            Message(key, status and msgspec.json.encode(status)) for key, status in statuses.items()
-        ]
+        messages = [status_message(key, status) for key, status in statuses.items()]
         await engine.publish_many(STATUS_TOPIC, messages, timeout=REQUEST_S)
+
+
+def status_message(key: str, status: TopicStatus | None) -> Message:
+    return Message(key, status and msgspec.json.encode(status))
 
 
 def cutover_key(topic: str) -> str:

@@ -118,7 +118,7 @@ async def test_topics_move_one_after_another_with_their_group(move):
     assert (await move.cut_over(topics=("orders",))).opened == ["orders"]
     move.kafka.known_groups.clear()
     move.write(2)
-    result = await move.cut_over()
+    result = await move.cut_over(late_records="drop")
     assert (result.opened, result.open_already) == (["refunds"], ["orders"])
     assert "Kafka's orders has got 2 offsets since its cutover" in result.remarks[0]
 
@@ -177,7 +177,7 @@ async def test_replaced_offsets_are_only_those_of_the_topics_that_move(move):
 @moving
 async def test_an_offset_beyond_the_end_skips_nothing(move):
     move.commit(50)
-    await move.cut_over()
+    assert "beyond its end. Here it continues at 10" in (await move.cut_over()).remarks[0]
     await move.engine.publish_many("orders", list(range(60)))
     assert await read_by(move.engine, "billing") == [*range(10, 70)]
 
@@ -297,6 +297,13 @@ async def test_records_without_timestamps_stay_for_a_period(move):
     await move.cut_over()
     await asyncio.sleep(120)
     assert await move.offsets() == [2, 3, 4, 5]
+
+
+@moving
+async def test_history_has_the_records_without_timestamps(move):
+    move.write(5, time_ms=-1)
+    await move.cut_over()
+    assert len(await move.engine.history("orders", 100)) == 15
 
 
 @moving

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from aegis_cluster.migration.foreign_registries import registry_of
-from aegis_cluster.migration.schemas import missing_records
+from aegis_cluster.migration.schemas import missing_records, modes_left_behind
 from aegis_cluster.schemas.registry import Registry
 
 
@@ -41,6 +41,15 @@ def test_a_subject_that_was_removed_may_get_another_schema(history):
     registry = read(*history, schema("a", 2))
     assert registry.version("a", 1).id == 2
     assert registry.has_had(1)
+
+
+def test_modes_that_stay_behind_are_named():
+    subjects = {"a": "READONLY", "b": "READWRITE", None: "IMPORT"}
+    modes = [({"keytype": "MODE", "subject": s}, {"mode": mode}) for s, mode in subjects.items()]
+    assert sorted(modes_left_behind(read(*modes))) == [
+        "Kafka's registry has the mode IMPORT, which is not copied.",
+        "Kafka's subject a has the mode READONLY, which is not copied.",
+    ]
 
 
 def test_redpandas_deletion_names_no_version():

@@ -11,6 +11,7 @@ from aegis_cluster.client.message_json import message_from_json, message_to_json
 from aegis_cluster.schemas.decoder import Decoder
 from aegis_cluster.schemas.jobs import SchemaSource
 from aegis_cluster.wire.records import Record
+from tests.query.stored import StoredTopic, batch_of
 
 PAIRS = [("a", b"1"), ("b", None), ("a", b"\xff"), ("c", b"3")]
 LINKED = {"type": "record", "name": "L", "fields": [{"name": "next", "type": ["null", "L"]}]}
@@ -28,6 +29,12 @@ def test_repeated_headers_read_back_whole_and_a_change_wins():
     for wrong in (7, [1], [["a"]], [["a", 1]], [[[], "a"]], [["a", "\ud800"]]):
         with pytest.raises(ValueError, match="all_headers"):
             message_from_json(fields | {"all_headers": wrong})
+
+
+def test_a_timestamp_in_nanoseconds_is_the_last_time():
+    records = [(0, 5, None, b"{}", ()), (1, 1_700_000_000 * 10**9, None, b"{}", ())]
+    topic = StoredTopic([(range(2), [batch_of(records)])])
+    assert topic.rows("SELECT year(time) FROM t ORDER BY time") == [(1970,), (9999,)]
 
 
 def decoded(schema, data):

@@ -200,6 +200,11 @@ async def status(
     help="Overwrite the offsets that a group has got here in these topics, as by a trial.",
 )
 @click.option(
+    "--late-records",
+    type=click.Choice(["copy", "drop"]),
+    help="What to do with records that Kafka has got since an earlier cutover.",
+)
+@click.option(
     "--compare-last",
     metavar="OFFSETS",
     type=click.IntRange(1),

@@ -9,6 +9,7 @@ last stable offset of each partition at the time of the call.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator
 from contextlib import aclosing
@@ -143,7 +144,7 @@ async def _read(
     ranges: dict[int, tuple[int, int]],
     deadline: float,
     *,
-    not_before_ms: int = 0,
+    not_before_ms: float = -math.inf,
 ) -> AsyncGenerator[tuple[int, Record]]:
     """The records of a range of offsets [first, end) in each partition, with their partitions.
 
