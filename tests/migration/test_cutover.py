@@ -177,7 +177,7 @@ async def test_replaced_offsets_are_only_those_of_the_topics_that_move(move):
 @moving
 async def test_an_offset_beyond_the_end_skips_nothing(move):
     move.commit(50)
-    assert "beyond its end. Here it continues at 10" in (await move.cut_over()).remarks[0]
+    assert "beyond its end. Here it continues at 10" in (await move.cut_over()).remarks[-1]
     await move.engine.publish_many("orders", list(range(60)))
     assert await read_by(move.engine, "billing") == [*range(10, 70)]
 
