@@ -176,15 +176,28 @@ def fnv1a(data not None):
     return fnv1a_of(span_of(as_bytes(data)))
 
 
-cdef uint32_t[256] CRC_STEPS
-CRC_STEPS = [zlib.crc32(bytes([byte]), 0xFFFFFFFF) ^ 0xFFFFFFFF for byte in range(256)]
+# What a byte adds to the state, if 0 to 3 more bytes follow it.
+cdef uint32_t[4][256] CRC_STEPS
+CRC_STEPS = [
+    [zlib.crc32(bytes([byte]) + bytes(more), 0xFFFFFFFF) ^ 0xFFFFFFFF for byte in range(256)]
+    for more in range(4)
+]
 
 
 cdef uint32_t crc32_of(Span key) noexcept:
     cdef uint32_t state = 0xFFFFFFFFU
+    cdef Py_ssize_t whole = key.size & ~3
     cdef Py_ssize_t at
-    for at in range(key.size):
-        state = CRC_STEPS[(state ^ key.data[at]) & 0xFF] ^ (state >> 8)
+    for at in range(0, whole, 4):
+        state ^= little_endian(key.data + at, 4)
+        state = (
+            CRC_STEPS[3][state & 0xFF]
+            ^ CRC_STEPS[2][(state >> 8) & 0xFF]
+            ^ CRC_STEPS[1][(state >> 16) & 0xFF]
+            ^ CRC_STEPS[0][state >> 24]
+        )
+    for at in range(whole, key.size):
+        state = CRC_STEPS[0][(state ^ key.data[at]) & 0xFF] ^ (state >> 8)
     return ~state
 
 

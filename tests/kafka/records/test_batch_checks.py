@@ -18,8 +18,10 @@ from aegis_cluster.wire import plain_codec
 from aegis_cluster.wire.batch import decode_batch, encode_batch, with_header
 from aegis_cluster.wire.codec import codec as record_codec
 from aegis_cluster.wire.compression import CODEC_OF_NAME, compress
-from aegis_cluster.wire.descriptions import settings_with
+from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings, settings_with
+from aegis_cluster.wire.growth import Growth
 from aegis_cluster.wire.layout import batch_header
+from aegis_cluster.wire.partitioner import PARTITIONERS
 from tests.kafka.batches import around, record, sized, varint
 
 TWO = record(0) + record(1)
@@ -38,6 +40,26 @@ def code_for(batch, configs=None, **options):
     except (AegisError, Refusal) as error:
         return refusal_of(error)[0]
     return ErrorCode.NONE
+
+
+@pytest.mark.parametrize("partitioner", PARTITIONERS)
+def test_each_key_has_to_be_in_its_partition_by_some_number_of_partitions(partitioner):
+    settings = TopicSettings(partitioner=partitioner, key_check="on")
+    topic = TopicInfo("t", settings, (None,) * 7, growth=Growth(2, 11, ((0,) * 3,)))
+    rng = random.Random(0)
+    keys = [rng.randbytes(1 + number % 40) for number in range(400)]
+
+    def check(*keys):
+        batch = encode_batch([(0, key, b"", []) for key in keys])
+        batch_checks.check(batch, write_rules(settings), 9, (topic, 2))
+
+    for count in (3, 7, 11):
+        check(None, b"", *(key for key in keys if topic.partition_for(key, count) == 2))
+    here = [key for key in keys if topic.partition_for(key) == 2]
+    stray = next(key for key in keys if topic.partition_for(key) != 2)
+    with pytest.raises(Refusal, match=r"Set partitioner=.*alter t --key-check off") as refused:
+        check(*here, stray, *here)
+    assert [*refused.value.reasons] == [len(here)]
 
 
 def read_by_kafka_python(batch):
