@@ -85,6 +85,9 @@ STORED: Final = {role.name: role for role in (USER, PROCESSOR, SCHEDULES)}
 created. All releases store that token.
 """
 
+IMPORT_TOKEN: Final = "user:kafka "
+"""Begins the token of a topic that is a copy from Kafka."""
+
 INTERNAL_TOPICS: Final = tuple(
     name for name, role in NAMED.items() if not role.is_readable and name != METADATA_TOPIC
 )

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.topic_roles import IMPORT_TOKEN
 from aegis_cluster.cluster.metadata import AlterTopic
 from aegis_cluster.errors import InvalidTopic
 from aegis_cluster.wire.partitioner import AUTO, MURMUR2, PARTITIONERS, best_partitioner
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
     from aegis_cluster.cluster.metadata_table import MetadataTable
     from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings
     from aegis_cluster.wire.messages.peers import KeySample
+
+TELLING_KEYS: Final = 10
+"""Fewer keys may fit a partitioner by chance."""
 
 
 def suffice(table: MetadataTable, samples: Sequence[KeySample]) -> bool:
@@ -34,17 +38,16 @@ def fix(table: MetadataTable, seen: TopicInfo, samples: Sequence[KeySample]) -> 
         return None
     settings = info.settings
     keys, explained = _total(samples)
-    candidates = PARTITIONERS if settings.partitioner == AUTO else [settings.partitioner]
-    found = best_partitioner(keys, {name: explained[name] for name in candidates})
-    is_hidden = not keys and any(sample.has_remote for sample in samples) and _serves_kafka(table)
+    found = _found(table, info, samples)
+    is_hidden = not keys and any(sample.has_remote for sample in samples)
     # Its writers may have disagreed for years, and an upgrade or a restore stops none of them.
     is_older = info.identity < table.first_checked_log or info.token.startswith(RESTORE_TOKEN)
-    if not is_older and settings.key_check == AUTO:
+    if not is_older and settings.key_check == AUTO and _may_have_kafkas_keys(table, info):
         if found is None:
-            raise _unknown_placement(info, f"follow no single one of {', '.join(candidates)}")
+            raise _unknown_placement(info, "follow no single partitioner, or not the topic's")
         if is_hidden and settings.partitioner == AUTO:
             raise _unknown_placement(info, "are all in remote storage")
-    found = found or next(iter(candidates))
+    found = found or settings.placed_by
     key_check = settings.key_check
     if key_check == AUTO:
         key_check = "on" if explained[found] == keys and not is_older else "off"
@@ -59,12 +62,22 @@ def given_before_growth(info: TopicInfo, wanted: TopicSettings) -> list[Command]
     return [AlterTopic(info.name, replace(info.settings, partitioner=wanted.partitioner))]
 
 
-def found_before_growth(info: TopicInfo, samples: Sequence[KeySample]) -> list[Command]:
+def found_before_growth(
+    table: MetadataTable, info: TopicInfo, samples: Sequence[KeySample]
+) -> list[Command]:
     """Name the partitioner by which processors move their state, unless that is the usual one."""
-    found = best_partitioner(*_total(samples))
+    found = _found(table, info, samples)
     if info.settings.partitioner != AUTO or found in (None, MURMUR2):
         return []
     return [AlterTopic(info.name, replace(info.settings, partitioner=found or AUTO))]
+
+
+def _found(table: MetadataTable, info: TopicInfo, samples: Sequence[KeySample]) -> str | None:
+    keys, explained = _total(samples)
+    is_chance = keys < TELLING_KEYS and not _may_have_kafkas_keys(table, info)
+    is_open = info.settings.partitioner == AUTO and not is_chance
+    candidates = PARTITIONERS if is_open else [info.settings.placed_by]
+    return best_partitioner(keys, {name: explained[name] for name in candidates})
 
 
 def _total(samples: Sequence[KeySample]) -> tuple[int, Counter[str]]:
@@ -72,6 +85,12 @@ def _total(samples: Sequence[KeySample]) -> tuple[int, Counter[str]]:
         {name: sum(sample.explained.get(name, 0) for sample in samples) for name in PARTITIONERS}
     )
     return sum(sample.keys for sample in samples), explained
+
+
+def _may_have_kafkas_keys(table: MetadataTable, info: TopicInfo) -> bool:
+    """Otherwise native programs have named the partitions of all keys that murmur2 does not
+    explain, unless a gateway has gone since."""
+    return _serves_kafka(table) or info.token.startswith(IMPORT_TOKEN)
 
 
 def _serves_kafka(table: MetadataTable) -> bool:

@@ -6,6 +6,7 @@ import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from aegis_cluster.basics.topic_roles import IMPORT_TOKEN
 from aegis_cluster.ids import TopicPartition
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ class SourceTopic(NamedTuple):
     def token(self) -> str:
         """The token with which its copy is created, and by which that is recognised."""
         digest = hashlib.sha256(f"{self.identity} {self.name}".encode()).hexdigest()
-        return f"user:kafka {digest[:40]}"
+        return IMPORT_TOKEN + digest[:40]
 
 
 class SourceConfig(NamedTuple):

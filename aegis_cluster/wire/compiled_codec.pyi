@@ -4,7 +4,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, Generic, Self, TypeVar
 
 from aegis_cluster.wire.layout import BatchHeader, Bytes
-from aegis_cluster.wire.records import ArrowBuffers, Decoders, Header, KeyPlace, RecordColumns, Row, Summary
+from aegis_cluster.wire.records import (
+    ArrowBuffers,
+    Decoders,
+    Header,
+    KeyPlace,
+    RecordColumns,
+    Row,
+    Summary,
+)
 
 _T = TypeVar("_T")
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from aegis_cluster import Background, versions
+from aegis_cluster import Background, sync, versions
 from aegis_cluster.client.publish.many import PartitionedMessage
 from aegis_cluster.cluster import growth
 from aegis_cluster.errors import InvalidTopic
@@ -153,18 +153,15 @@ def test_a_partitioner_that_is_given_with_a_growth_is_set_first(monkeypatch):
     assert seen == ["crc32"]
 
 
-def test_keys_that_no_partitioner_explains_leave_the_choice_to_the_user():
-    async def work(_, engine):
-        await engine.publish_many(TOPIC, [PartitionedMessage(key, partition=1) for key in KEYS])
-        for write in (publish, publish_many, post):
-            with pytest.raises(InvalidTopic, match="alter prices --partitioner murmur2"):
-                await write(engine)
-        assert len(await read_all(engine)) == len(KEYS)
-        await engine.alter_topic(TOPIC, partitioner="murmur2", key_check="off")
-        await publish_many(engine)
-        assert await choice(engine) == ("murmur2", "off")
-
-    in_cluster(work, nodes=1)
+@pytest.mark.parametrize("keys", [KEYS, KEYS[:1]], ids=["many", "one"])
+def test_native_programs_may_name_partitions_where_no_kafka_client_writes(keys, tmp_path):
+    others = [PartitionedMessage(key, partition=1 - partition_for(key.encode(), 2)) for key in keys]
+    with sync.StreamingEngine.open(tmp_path) as engine:
+        engine.create_topic(TOPIC, partitions=2)
+        engine.publish_many(TOPIC, others)
+        engine.publish_many(TOPIC, round_of("new"))
+        settings = engine.describe_topic(TOPIC).settings
+    assert (settings.partitioner, settings.key_check) == ("murmur2", "off")
 
 
 def test_a_few_stray_keys_stop_no_producer():

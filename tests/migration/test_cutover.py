@@ -338,6 +338,30 @@ async def test_a_copy_that_would_keep_less_than_kafka_stays_closed(move):
     assert (await move.cut_over()).opened == ["orders", "plans"]
 
 
+@moving
+async def test_keys_that_no_partitioner_explains_leave_the_choice_to_the_user(move):
+    engine = move.engine
+    move.kafka.create("orders", 4)
+    for number in range(40):
+        move.kafka.log("orders", number % 4).append(b"item-%d" % number, b"old", now_ms())
+    await move.cut_over()
+
+    async def post():
+        async with engine.producer() as producer:
+            producer.post("orders", 1, key="k")
+
+    for write in (
+        engine.publish("orders", 1, key="k"),
+        engine.publish_many("orders", [1], ["k"]),
+        post(),
+    ):
+        with pytest.raises(InvalidTopic, match="alter orders --partitioner murmur2"):
+            await write
+    await engine.alter_topic("orders", partitioner="murmur2")
+    await engine.publish("orders", 1, key="k")
+    assert len(await move.offsets()) == 41
+
+
 @pytest.mark.parametrize("partitioner", PARTITIONERS)
 @moving
 async def test_native_producers_keep_each_key_where_kafkas_have_put_it(move, partitioner):

@@ -123,7 +123,9 @@ class GrowthAttempts:
 
             def begin(table: MetadataTable) -> list[Command]:
                 begun = growth.begin(table, topic, current.target, starts)
-                found = partitioners.found_before_growth(table.topics[topic.name], current.samples)
+                found = partitioners.found_before_growth(
+                    table, table.topics[topic.name], current.samples
+                )
                 return [*found, begun]
 
             self._submit(current, begin, partial(self._begun, current))
