@@ -243,7 +243,8 @@ class StreamProcessor(BackgroundPart):
             uses them needs it; in the source's, the default is a minute.
         types: those of the fields of topics, as in `engine.sql`.
         dialect: `"source"` for the SQL and the answer of the database with the tables; `"duckdb"`
-            for DuckDB's. By default the first if there is a `source`, and otherwise the second.
+            for DuckDB's. By default the first if there is a `source`, and otherwise the second,
+            unless the database is known to give another answer: then `start` refuses a new view.
         source: that database: `postgresql://…`, `mysql://…` or a SQLite file. This call asks it
             about the query. By default, `feed` is the database's name.
         min_interval: while that database computes the view, the shortest time between two queries.

@@ -83,7 +83,9 @@ class Trial:
         for number in range(PIPELINES):
             texts[f"drawn-{number}"] = views.drawn(self._rng_of(number, revision), 1 + number)
         return {
-            name: queries.Query(app.sql(text, name=name, feed=FEED, key="k"), text)
+            name: queries.Query(
+                app.sql(text, name=name, feed=FEED, key="k", dialect="duckdb"), text
+            )
             for name, text in texts.items()
         }
 

@@ -149,6 +149,7 @@ async def _decided(
         catalogs = await check_catalogs(engine, topology, is_preview=is_preview)
         decisions.warnings += catalogs.warnings
         decisions.ways = await catalogs.ways()
+        catalogs.check_new_views({step.name for step in stored.steps})
     with decisions.check():
         decisions.comparison = await decisions.inspection.compare()
     comparison = decisions.comparison

@@ -23,7 +23,7 @@ from aegis_cluster.stream.tables.captured import TableReadPlan
 from aegis_cluster.stream.tables.shapes import Refusal, Shapes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator
 
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.schemas.catalog import Catalog
@@ -126,6 +126,13 @@ class Catalogs:
             if reader.hidden
         ]
         return [*hidden, *dict.fromkeys(self._shapes.warnings)]
+
+    def check_new_views(self, stored: Collection[str]) -> None:
+        """Raise `ConfigError` for a new view that would give another answer than its database."""
+        if texts := [
+            text for name, text in self._shapes.unless_stored.items() if name not in stored
+        ]:
+            raise ConfigError(" ".join(texts), key="dialect")
 
     async def ways(self) -> dict[str, str]:
         """Return how each view follows changes. Raises `ConfigError` for a wrong one."""

@@ -83,6 +83,8 @@ class Shapes:
         self.warnings: list[str] = []
         self.ways: dict[str, str] = {}
         """For each view, how it follows changes."""
+        self.unless_stored: dict[str, str] = {}
+        """The refusals of views that may only go on with the meaning that they have had."""
         for node in topology.nodes:
             first = self._feeds.get(node.inputs[0].node, "") if node.inputs else ""
             self._feeds[node.number] = getattr(node.spec, "feed", first)
@@ -313,8 +315,11 @@ class Shapes:
             self.refusals.append(Refusal(text, view.feeds[0], (node.name,)))
             return Shape()
         self.ways[node.name] = way
-        if not view.has_dialect:
+        if tables and not view.has_dialect:
             self.warnings += differences.differences_of(view, self._catalogs)
+            feed, *others = view.feeds  # no database answers for several
+            if not others and (text := differences.refusal_of(view, self._catalogs[feed], rounded)):
+                self.unless_stored[node.name] = text
         return _of_view(
             view, [Field(Column(result.name, result.declared), POSTGRES) for result in results]
         )

@@ -386,3 +386,13 @@ def test_a_view_without_the_right_to_its_feeds_catalog_names_the_acl(shop):
     shop.aegis(str(caught.value).split("`")[1].removeprefix("aegis "))
     shop.as_user("app", process)
     assert reported(shop) == [("Chile", 10, 100), ("Ghana", 10, 100), (None, 10, 100)]
+
+
+def test_only_a_stored_view_divides_as_duckdb_does_without_saying_so(shop):
+    capture(shop)
+    query = "SELECT total / 4 AS n FROM shop.orders WHERE id = 1"
+    with pytest.raises(ConfigError, match="differs from its database in division"):
+        shop.process(viewing(shop, query))
+    for options in ({"dialect": "duckdb"}, {}):
+        shop.process(viewing(shop, query, **options))
+        assert reported(shop)[0].count(2.5) == 1

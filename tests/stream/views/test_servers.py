@@ -53,7 +53,9 @@ def test_values_come_back_to_postgres_as_they_were(tmp_path):
 
     async def work(dsn):
         app = StreamProcessor(None, "app")
-        app.sql("FROM shop.public.t", name="v", key="id").sink(TableSink(dsn, "v"))
+        app.sql("FROM shop.public.t", name="v", key="id", dialect="duckdb").sink(
+            TableSink(dsn, "v")
+        )
         async with (
             StreamingEngine.open(tmp_path) as engine,
             CDCEngine(engine, PostgresSource(dsn, name="shop", tables=["t"])),
@@ -115,7 +117,7 @@ def test_an_edit_gives_the_columns_of_its_table_their_new_types(tmp_path):
                 ),
             ):
                 app = sync.StreamProcessor(engine, "app")
-                view = app.sql(f"SELECT {columns} FROM shop.t", name="v", key="d")
+                view = app.sql(f"SELECT {columns} FROM shop.t", name="v", key="d", dialect="duckdb")
                 view.sink(TableSink(server.dsn, "v"))
                 with app.start():
                     sync.MaterializedView(engine, "v").wait(timeout=WAIT_MAX_S)

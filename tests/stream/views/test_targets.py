@@ -36,7 +36,9 @@ class VisitViews:
     def start(self, query=PAGES, **options):
         app = sync.StreamProcessor(self.engine, "app")
         for name, text in (("v", query), ("total", "SELECT count(*) AS n FROM visits")):
-            app.sql(text, name=name, feed="site").sink(TableSink(self.target, name, **options))
+            app.sql(text, name=name, feed="site", dialect="duckdb").sink(
+                TableSink(self.target, name, **options)
+            )
         return app.start()
 
     def rows(self, name="v", columns="*"):
