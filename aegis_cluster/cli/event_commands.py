@@ -1,4 +1,4 @@
-"""`aegis event append | load | list | project | skip | remove-projection`."""
+"""`aegis event append | load | list | encrypt-snapshots | project | skip | remove-projection`."""
 
 from __future__ import annotations
 
@@ -197,6 +197,24 @@ async def _require_current(reader: EventStore, events: list[Event]) -> None:
                 f"Events of the type {stored.event_type!r} need the application's {lacking}. Name"
                 " its store with --store MODULE:FUNCTION, or add --as-stored."
             )
+
+
+@event.command("encrypt-snapshots")
+@store_option
+@cluster_command()
+async def encrypt(engine: StreamingEngine, store: str | None) -> Output:
+    """Encrypt the snapshots that releases up to 0.7 have stored without their events' subjects.
+
+    The old ones are hidden, and leave the disks with the next scavenging. It is safe to repeat.
+
+    \b
+    Example:
+      aegis event encrypt-snapshots --store shop:make_store
+    """
+    if store is None:
+        raise click.UsageError("Name the store that has the keys, with --store MODULE:FUNCTION.")
+    count = await (await named_store(store, engine)).plain_snapshots.encrypt()
+    return {"streams": count}, f"Encrypted the snapshots of {pluralize(count, 'stream')}."
 
 
 @event.command("list")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from base64 import b64decode, b64encode
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
@@ -20,6 +20,7 @@ from aegis_cluster.event.model import Event, OwnedEvents
 from aegis_cluster.event.state import packed, unpacked
 from aegis_cluster.event.subjects import ERASED
 from aegis_cluster.wire.copies import copy_value
+from aegis_cluster.wire.event_frames import DELETED, TOMBSTONE
 
 if TYPE_CHECKING:
     from aegis_cluster.event.aggregate import AggregateRoot
@@ -128,7 +129,7 @@ class FrozenAggregate(NamedTuple):
         return frozen(PACKED_SNAPSHOT_TYPE, b64encode(kept).decode())
 
     def event(self, definition: Mapping[str, str], keys: SubjectKeys | None) -> Event:
-        """Return the snapshot, in a form that the erasure of any of its subjects erases."""
+        """Return the snapshot."""
         data = {
             "kind": self.kind.__name__,
             "revision": self.kind.snapshot_revision,
@@ -136,13 +137,27 @@ class FrozenAggregate(NamedTuple):
             **definition,
             "state": self.state,
         }
-        if keys is not None:
-            data["subjects"] = sorted(self.subjects)
-        if keys is None or len(self.subjects) < 2:
-            return Event(self.event_type, data, subject=min(self.subjects, default=None))
-        plain = json.dumps([self.event_type, self.state]).encode()
-        data["state"] = b64encode(keys.encrypt_jointly(self.subjects, plain)).decode()
-        return Event(SEALED_SNAPSHOT_TYPE, data)
+        return snapshot_event(self.event_type, data, self.subjects, keys)
+
+
+def snapshot_event(
+    event_type: str, data: Mapping[str, Any], subjects: Collection[str], keys: SubjectKeys | None
+) -> Event:
+    """Return a snapshot that the erasure of any of its subjects erases. Raises `SubjectErased`."""
+    data = {**data} if keys is None else {**data, "subjects": sorted(subjects)}
+    if event_type == SEALED_SNAPSHOT_TYPE:
+        return Event(event_type, data)
+    if keys is None or len(subjects) < 2:
+        return Event(event_type, data, subject=min(subjects, default=None))
+    plain = json.dumps([event_type, data["state"]]).encode()
+    data["state"] = b64encode(keys.encrypt_jointly(subjects, plain)).decode()
+    return Event(SEALED_SNAPSHOT_TYPE, data)
+
+
+def is_deletion(event: Event) -> bool:
+    """Whether an event of a settings stream has deleted its stream."""
+    is_decision = event.event_type not in (*SNAPSHOT_TYPES, CONDITION_TYPE)
+    return is_decision and bool(event.data.get(DELETED) or event.data.get(TOMBSTONE))
 
 
 def state_in(snapshot: Event, keys: SubjectKeys | None) -> Any:

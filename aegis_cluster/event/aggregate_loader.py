@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.errors import SubjectKeyMissing
 from aegis_cluster.event.aggregate import AggregateRoot
 from aegis_cluster.event.aggregate_history import (
-    CONDITION_TYPE,
     SNAPSHOT_TYPES,
     AggregateHistory,
     AggregateSnapshot,
     empty_aggregate,
+    is_deletion,
     missing_versions,
     state_in,
 )
@@ -28,7 +28,6 @@ from aegis_cluster.event.fingerprint import (
     has_other_methods,
 )
 from aegis_cluster.event.subjects import ERASED, cached
-from aegis_cluster.wire.event_frames import DELETED, TOMBSTONE
 
 if TYPE_CHECKING:
     from aegis_cluster.event.log import EventLog
@@ -183,9 +182,7 @@ class AggregateLoader:
                     is_own = (data.get("kind"), data.get("revision")) == identity
                     if is_own and all(self._has_key(s, stream) for s in data.get("subjects", ())):
                         yield event
-                elif event.event_type != CONDITION_TYPE and (
-                    data.get(DELETED) or data.get(TOMBSTONE)
-                ):
+                elif is_deletion(event):
                     return
 
     async def _snapshot_in(

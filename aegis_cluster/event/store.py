@@ -49,6 +49,7 @@ from aegis_cluster.event.log import PARTITIONS, TOPIC, EventLog, optional_non_ne
 from aegis_cluster.event.model import Appended, Event, ExpectedVersion
 from aegis_cluster.event.names import Filter, check_stream
 from aegis_cluster.event.outgoing import Outgoing, encoded
+from aegis_cluster.event.plain_snapshots import PlainSnapshots
 from aegis_cluster.event.store_arguments import (
     check_mapping,
     checked_age_ms,
@@ -128,6 +129,8 @@ class EventStore(EventLog):
         self._snapshot_every = snapshot_every
         self.loader = AggregateLoader(self, partial(self._append_note, ADOPTIONS_STREAM))
         """Finds the snapshots and events of aggregates. It is for this package."""
+        self.plain_snapshots = PlainSnapshots(self, self._append_note)
+        """Encrypts the snapshots of earlier releases. It is for this package."""
 
         self._has_noted_upcasters = not self.upcasters
         self._key_checks = asyncio.Lock()
@@ -590,14 +593,17 @@ class EventStore(EventLog):
             )
         await self._append_own(stream, ExpectedVersion.EXISTS, event, {}, records, deadline)
 
-    async def _append_note(self, stream: str, event: Event) -> None:
-        """Append to the settings of one of the store's own streams."""
+    async def _append_note(
+        self, stream: str, event: Event, marks: dict[str, Any] | None = None
+    ) -> None:
+        """Append to the settings of any stream, also of one of the store's own."""
         deadline = self._engine.deadline(NOTE_TIMEOUT_S)
         info = await self._queue.enter(partial(self._info, writes=True), deadline)
-        partition = partition_for(stream.encode(), len(info.partitions))
+        name = stream.removeprefix(SETTINGS_PREFIX)  # settings are in the partition of their stream
+        partition = partition_for(name.encode(), len(info.partitions))
         notes = Write(partition, StreamAppend(stream, ANY, b""), [], 0)
-        records = to_rows(SETTINGS_PREFIX + stream, [event], None)
-        write = _of_settings(notes, event, {}, records, info)
+        records = to_rows(SETTINGS_PREFIX + stream, [event], self.subject_keys)
+        write = _of_settings(notes, event, marks or {}, records, info)
         await self._queue.append([write], (), len(info.partitions), deadline)
 
 

@@ -207,6 +207,7 @@ ARGUMENTS: dict[str, list[str]] = {
     "group describe": ["g"],
     "group reset": ["g", "--to", "earliest"],
     "event append": ["s", "--type", "Happened"],
+    "event encrypt-snapshots": ["--store", "views:make_store"],
     "event load": ["s"],
     "event project": ["views:view", "--file", "views.sqlite"],
     **{f"explain {kind}": ["g"] for kind in ("consumer", *KINDS)},
@@ -291,7 +292,12 @@ from aegis_cluster.stream import StreamProcessor
 processor = StreamProcessor(None, "app").source("t").sink("u")
 """
 VIEW = """
-from aegis_cluster.event import Projection
+from aegis_cluster.event import EventStore, Projection, SubjectKeys
+
+def make_store(engine):
+    keys = SubjectKeys("keys.sqlite")
+    keys.close()
+    return EventStore(engine, subject_keys=keys)
 
 class View(Projection):
     name, streams = "view", "*"

@@ -72,8 +72,9 @@ class ScavengeRule(CompactionRule):
     after a restart, and versions and offsets never change.
 
     The rules it protects: an event is removed only if a committed decision hides it or its
-    transaction was aborted. Metadata of streams and snapshots of aggregates (`$$` streams) stay,
-    and so does any frame whose annotation does not cover all of its records.
+    transaction was aborted. Metadata of streams and snapshots of aggregates (`$$` streams) stay
+    unless they are hidden themselves, and so does any frame whose annotation does not cover all of
+    its records.
     """
 
     hidden: HiddenEventFilter
