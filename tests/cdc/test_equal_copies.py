@@ -100,6 +100,27 @@ def test_a_mirror_of_0_7_keeps_what_it_has_and_follows_later_drops(shop):
     assert verdict(shop, connector) == "differs"
 
 
+@pytest.mark.parametrize("is_ours", [True, False])
+def test_a_repair_removes_what_0_7_has_left_of_a_column_and_nothing_of_the_user(shop, is_ours):
+    if not is_ours:
+        shop.sql("copy.db", "CREATE TABLE users (id INTEGER PRIMARY KEY, name TEXT, mail TEXT)")
+    connector, mirror = mirrored(shop, keep_columns=True)
+    shop.change(DROP)
+    shop.settle(connector, mirror)
+    mirror.stop()
+    shop.sql(
+        "copy.db",
+        f"DELETE FROM aegis_cdc_offsets WHERE feed LIKE '{COLUMNS_PREFIX}%'",
+        "ALTER TABLE users ADD note TEXT DEFAULT 'ours'",
+    )
+    started(shop.mirror())
+    assert verdict(shop, connector) == "differs"
+    repairing = connector.part.verify(mirrors=shop.directory / "copy.db", repair=True)
+    assert connector.run(repairing).verdict == "repaired"
+    assert shop.rows("copy.db", "users")[0] == {"id": 1, "name": "n1", "note": "ours"}
+    assert verdict(shop, connector) == "equal"
+
+
 # ---- new readers after retention
 
 

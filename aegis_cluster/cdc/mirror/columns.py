@@ -62,20 +62,35 @@ class MirroredColumns:
             if self._key(table) not in noted:
                 self._note(table, columns, is_written=True)
 
-    def leftovers(self, table: str, columns: Collection[str]) -> list[str]:
-        """Return the further columns in which a table still has values from the feed. Releases up
-        to 0.7 have left some without a note, in tables that they had created without types."""
+    def leftovers(self, table: str, columns: Collection[str], former: Iterable[str]) -> list[str]:
+        """Return the further columns in which a table still has values from the feed.
+
+        former: those in the feed's history. Releases up to 0.7 have left them without a note. Where
+            the history has expired, a column without a type in a table of ours is suspect too.
+        """
         target = self._target
         notes = self._notes(table)
         untyped = target.untyped_columns(table) if isinstance(target, SQLiteTarget) else []
+        suspects = {*map(target.spelled, (*former, *untyped))}
         return [
             column
             for column in self._others(table, columns)
-            if notes.get(self._number(column), column in untyped)
+            if notes.get(self._number(column), target.spelled(column) in suspects)
             and target.ask(
                 f"SELECT 1 FROM {target.named(table)} WHERE {quoted(column)} IS NOT NULL LIMIT 1"
             )
         ]
+
+    def remove_leftovers(
+        self, table: str, columns: Collection[str], former: Collection[str]
+    ) -> None:
+        """Remove those `leftovers` that the feed is known to have written."""
+        notes = self._notes(table)
+        known = {*map(self._target.spelled, former)}
+        for column in self.leftovers(table, columns, former):
+            if notes.get(self._number(column)) or self._target.spelled(column) in known:
+                self._remove(table, column)
+                self._note(table, [column], is_written=False)
 
     def _remove(self, table: str, column: str) -> None:
         target = self._target

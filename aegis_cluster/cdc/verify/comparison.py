@@ -31,6 +31,8 @@ from aegis_cluster.cdc.verify.probe import (
 )
 from aegis_cluster.cdc.verify.report import (
     DIFFERS,
+    EQUAL,
+    REPAIRED,
     UNKNOWN,
     TableComparison,
     VerifyProgress,
@@ -314,13 +316,20 @@ class Comparison:
     async def find_leftovers(
         self, tables: Sequence[ComparedTable], results: Mapping[int, list[TableComparison]]
     ) -> None:
-        """Change the results of mirrors that have values in columns which the feed has lost."""
+        """Change the results of mirrors that have values in columns which the feed has lost. A
+        repair removes these first."""
         for table in tables:
             for result in results[table.number]:
                 copy = self.copy_of(result)
                 if not isinstance(copy, MirrorRows) or result.verdict == UNKNOWN:
                     continue
-                if columns := await self.worker.run(copy.leftovers, table):
+                former = self.feed_rows.columns[table.number]
+                columns = await self.worker.run(copy.leftovers, table, former)
+                if columns and self.config.repair:
+                    await self.worker.run(copy.remove_leftovers, table, former)
+                    columns = await self.worker.run(copy.leftovers, table, former)
+                    result.verdict = REPAIRED if result.verdict == EQUAL else result.verdict
+                if columns:
                     result.verdict = DIFFERS
                     result.reason = (
                         f"It has values in {', '.join(columns)}, which the feed no longer has. Drop"

@@ -82,6 +82,8 @@ class FeedRows:
         """For each table that is not compared and each partition, whether it may have rows."""
         self._deleted: tuple[int, int, bytes | None] = (0, 0, None)
         """The position and the last state of the newest delete."""
+        self.columns: dict[int, set[str]] = {number: set() for number in self._cut}
+        """For each table, the columns that its rows have ever had."""
         self._statement = _SET
         self._waiting = list[tuple[Any, ...]]()
         spill.executescript(_TABLES)
@@ -102,6 +104,7 @@ class FeedRows:
                 )
                 self._others[other, partition] = envelope["op"] != "t"
                 continue
+            self.columns[table.number].update(envelope["after"] or ())
             if envelope["op"] == "t":
                 self._flush()
                 emptied = table.number, partition

@@ -10,7 +10,8 @@ writes these rows anew.
 from __future__ import annotations
 
 import json
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 import msgpack
@@ -201,8 +202,11 @@ class MirrorRows:
                     MISSING if live else EXTRA, shown, (), record_key, rows=more or less
                 )
 
-    def leftovers(self, table: ComparedTable) -> list[str]:
-        """Return the columns that the feed has lost, and in which the mirror still has values."""
+    def leftovers(self, table: ComparedTable, former: Collection[str]) -> list[str]:
+        """Return the columns that the feed has lost, and in which the mirror still has values.
+
+        former: the columns in the feed's history.
+        """
         source = table.definition.source
         with self.target.reading():
             keeps = any(
@@ -211,7 +215,15 @@ class MirrorRows:
             )
             if keeps or other_owner(self.target, self._feed, source) is not None:
                 return []
-            return MirroredColumns(self.target, self._feed).leftovers(source.table, _names(table))
+            columns = MirroredColumns(self.target, self._feed)
+            return columns.leftovers(source.table, _names(table), former)
+
+    def remove_leftovers(self, table: ComparedTable, former: Collection[str]) -> None:
+        with closing(self.target.clone()) as writer:
+            writer.open()
+            with writer.transaction(self._feed):
+                columns = MirroredColumns(writer, self._feed)
+                columns.remove_leftovers(table.definition.source.table, _names(table), former)
 
     def has_extra(self, table: ComparedTable) -> bool:
         """Whether there are rows that only the mirror has."""
