@@ -116,8 +116,8 @@ class SkipPolicy:
             for record in await skipped_changes(self._engine, self._feed)
         )
 
-    async def record(self, bad: BadChange) -> None:
-        """Record that a change is skipped."""
+    async def record(self, bad: BadChange, dead_letter: str | None = None) -> None:
+        """Record that a change is skipped, with the topic that has a copy of it."""
         record = {
             "feed": self._feed,
             "by": self._by,
@@ -128,6 +128,8 @@ class SkipPolicy:
             "reason": bad.reason,
             "time_ms": time.time_ns() // 1_000_000,
         }
+        if dead_letter is not None:
+            record["dead_letter"] = dead_letter
         await store(self._engine, SKIPPED, f"{self._feed}/{self._by}/{bad.id}", record)
         self.count += 1
         log.warning("The %s of feed %s has skipped %s. %s", self._by, self._feed, bad.id, bad)

@@ -311,7 +311,7 @@ class Connector:
             await self.edits.begin(decision, self._tracker)
             self.warn("edits", " ".join(decision.warnings) or None)
             keeper = CatalogKeeper(self._engine, feed, self.warn)
-            await keeper.note(self.checkpoints.catalog)
+            await self._note_catalog(keeper)
             self._show_erasure(self.edits.erasing)
             self._set_role("running")
             snapshots = self.edits.carry_out(self.snapshots, self.checkpoints, self._show_erasure)
@@ -321,6 +321,11 @@ class Connector:
         finally:
             with contextlib.suppress(AegisError):
                 await self.source.close()
+
+    async def _note_catalog(self, keeper: CatalogKeeper) -> None:
+        catalog = self.checkpoints.catalog
+        await self.edits.follow(catalog, self._tracker.settings)
+        await keeper.note(catalog)
 
     def _show_erasure(self, text: str | None) -> None:
         self.state.erasing = text
@@ -341,7 +346,9 @@ class Connector:
                 await self._save_columns()
                 if lease is not None:
                     lease.check()
-                await keeper.note(self.checkpoints.catalog)
+                await self._note_catalog(keeper)
+                if self.edits.masked_keys and hasattr(self.source, "without_keys"):
+                    batch = self.source.without_keys(batch, self.edits.masked_keys)
                 batch = await self.holds.passing(batch, sender.send)
                 await sender.send(batch)
                 await sender.confirm(self.source, batch)

@@ -332,7 +332,7 @@ class CDCEngine(ScopedTask):
     async def skipped(self) -> list[dict[str, Any]]:
         """Return the records of the changes that were skipped, the oldest first. Each has `id`,
         `table`, `key`, `position`, `reason`, `time_ms`, and `by`, which says what has skipped
-        it."""
+        it. `dead_letter` names the topic with its copy, if there is one."""
         return await skipped_changes(self._engine, self.feed)
 
     def subscribe(

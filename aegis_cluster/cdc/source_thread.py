@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+
+import msgspec
 
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.cdc.source import SourceBatch
@@ -228,6 +231,23 @@ class LogSource(SourceThread[L]):
                 return batch
             if self.is_checkpoint_wanted() and not database.is_busy:
                 return SourceBatch(more=self._has_more)  # so short a silence says nothing new
+
+    def without_keys(self, batch: SourceBatch, tables: Collection[str]) -> SourceBatch:
+        """Return a batch whose marks have no key of these tables, which are then read from their
+        beginning after a crash."""
+
+        def cleared(mark: bytes | None) -> bytes | None:
+            if not mark:
+                return mark
+            *values, chunk = msgspec.msgpack.decode(mark)
+            is_hidden = chunk is not None and self._table_of(chunk) in tables
+            return msgspec.msgpack.encode([*values, None]) if is_hidden else mark
+
+        return replace(batch, mark=cleared(batch.mark), tail=cleared(batch.tail))
+
+    def _table_of(self, chunk: Sequence[Any]) -> str:
+        """Return the full name of the table in the last value of a mark."""
+        raise NotImplementedError
 
     async def snapshot(self, table: str) -> None:
         """See `Source.snapshot`."""

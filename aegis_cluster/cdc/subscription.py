@@ -29,6 +29,7 @@ from aegis_cluster.client.read.subscribe_config import AckMode, SubscribeConfig
 from aegis_cluster.errors import AegisError, ConfigError, Misuse, TopicNotFound
 from aegis_cluster.host import python_internals
 from aegis_cluster.wire.copies import copy_value
+from aegis_cluster.wire.messages.reports import READER, ConsumerIdentity, Report
 
 if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Timeout
@@ -124,6 +125,7 @@ class ChangeSubscription:
         self._subscriber: Subscriber = engine.subscribe(feed, reading, timeout=timeout)
         self._planner = None if config.name is None else SubscriptionPlanner(feed, tables, config)
         self._has_joined = False
+        self._reporting = contextlib.ExitStack()
         self.delivery: DeliveryTracker[Any] = self._subscriber.consumer.delivery
         """The records of the change or transaction that was returned last. The subscriber does not
         acknowledge them while they are unfinished. It is for this package."""
@@ -145,6 +147,9 @@ class ChangeSubscription:
             return
         if self._planner is None:
             await self._begin_anew()
+            subject = ConsumerIdentity(READER, self._feed, "")
+            reporter = self._engine.session.reporter
+            self._reporting.enter_context(reporter.running(subject, self._as_report))
             self._has_joined = True
             return
         end_dry_run_at(self)
@@ -161,6 +166,10 @@ class ChangeSubscription:
             await self.close()
             raise
         self._has_joined = True
+
+    def _as_report(self) -> Report:
+        """Tell an erasure how far it has read, as a group does by its offsets."""
+        return Report(offsets=tuple(sorted(self._subscriber.positions.items())))
 
     async def _begin_anew(self) -> None:
         """Ask for the rows that have expired, if it is to get all."""
@@ -184,6 +193,7 @@ class ChangeSubscription:
     async def close(self) -> None:
         """Stop reading. A waiting iteration ends."""
         self._fetched.clear()
+        self._reporting.close()
         await self._subscriber.close()
 
     def __aiter__(self) -> AsyncIterator[ChangeEvent]:

@@ -170,7 +170,7 @@ class Reporter:
         cluster = self._cluster()
         if cluster is None or cluster.now() < consumer.refused_until:
             return
-        report = _report_from(consumer.looks[0]) if consumer.looks else consumer.end
+        report = _of_slowest(consumer.looks) if consumer.looks else consumer.end
         end = consumer.end
         fault = consumer.fault
         outputs = consumer.outputs
@@ -237,6 +237,13 @@ def fault_of(error: BaseException | str, *, is_fatal: bool = False) -> ReportedE
     except Exception:  # noqa: BLE001 - the `__str__` of a user's class
         text = ""
     return ReportedError(_sentence(type(error).__name__, 64), _sentence(text), is_fatal)
+
+
+def _of_slowest(looks: list[Look]) -> Report:
+    """Return the report of the first instance, with the lowest offsets of all."""
+    first, *others = map(_report_from, looks)
+    pairs = sorted((pair for it in (first, *others) for pair in it.offsets or ()), reverse=True)
+    return replace(first, offsets=tuple(sorted(dict(pairs).items()))) if others and pairs else first
 
 
 def _report_from(make_report: Look) -> Report:

@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 
 import pyarrow as pa
+from msgspec import structs
 
 from aegis_cluster import AegisError, StreamingEngine, TopicConfig
 from aegis_cluster.cdc import (
@@ -25,6 +26,7 @@ from aegis_cluster.cdc import (
 )
 from aegis_cluster.cdc.mysql import connection as mysql_connection
 from aegis_cluster.cdc.postgres import reader as postgres_reader
+from aegis_cluster.client import reporter
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.scan import scan
 from aegis_cluster.event import ERASED, AggregateRoot, Event, EventStore, SubjectKeys
@@ -35,6 +37,7 @@ from aegis_cluster.testing.plan import SMALL_STORE
 from aegis_cluster.testing.simulator.object_store import SimulatedStore
 from chaos.application.cluster import Cluster
 from chaos.tiering import TINY_OBJECTS
+from tests.cdc.marked_gateways import shown_by_gateways
 
 SECRET_COLUMNS = ("mail", "phone", "passport")
 WITHOUT_WAITS = (
@@ -121,7 +124,8 @@ class Process:
     def kill(self):
         self._program.kill()
         if isinstance(self.part, CDCEngine) and (opened := self.part._source._database):
-            opened.close()  # as the system would
+            with suppress(sqlite3.ProgrammingError):  # it was about to start again
+                opened.close()  # as the system would
         self.part = None
 
 
@@ -201,17 +205,17 @@ class MarkedShop(Cluster):
     def _reader(self, engine):
         return CDCEngine(engine, self.database.source(), connector=False)
 
-    def connector(self, config, topic):
+    def connector(self, config, topic, table="users"):
         async def enter(engine, block):
-            tables = {"users": config} if config != CDCConfig() else {}
+            tables = {table: config} if config != CDCConfig() else {}
             cdc = CDCEngine(engine, self.database.source(), tables=tables, topic=topic)
             return await block.enter_async_context(cdc)
 
         return Process(self, enter)
 
-    def mirror(self, file):
+    def mirror(self, file, **options):
         async def enter(engine, block):
-            mirror = self._reader(engine).apply_to(self.directory / file)
+            mirror = self._reader(engine).apply_to(self.directory / file, **options)
             return await block.enter_async_context(mirror)
 
         return Process(self, enter)
@@ -244,6 +248,19 @@ class MarkedShop(Cluster):
         orders.join(users, with_mail, on="buyer").sink("receipts")
         self.run(self.engine.create_topic("receipts", TopicConfig(cleanup="compact")))
         return self._processor(app)
+
+    def second_table(self):
+        """Copy the results of `live_table`."""
+        app = StreamProcessor(None, "archive", state_dir=self.directory / "state")
+        app.table("receipts").sink("archived")
+        self.run(self.engine.create_topic("archived", TopicConfig(cleanup="compact")))
+        return self._processor(app)
+
+    def picky_mirror(self):
+        """Its target rejects every third row."""
+        with closing(sqlite3.connect(self.directory / "picky.db")) as database:
+            database.execute("CREATE TABLE users (id PRIMARY KEY CHECK (id % 3 OR id < 0))")
+        return self.mirror("picky.db", on_error="dead_letter")
 
     def view(self):
         app = StreamProcessor(None, "contacts", state_dir=self.directory / "state")
@@ -293,12 +310,9 @@ class MarkedShop(Cluster):
             database.row_factory = sqlite3.Row
             return [dict(row) for row in database.execute(f"SELECT * FROM {table} ORDER BY id")]
 
-    def places(self):
-        """Yield the name and the content of each topic, file and object."""
-        self.topics()  # which renews the metadata
-        for topic in [*self.engine.cluster.metadata.topics]:
-            if not topic.startswith("__"):
-                yield f"the topic {topic}", b"".join(map(unpacked, self.run(self._read(topic))))
+    def places(self, *, with_gateways):
+        """Yield the name and the content of each file, object, topic and answer of a gateway.
+        Files come first, since no time passes while they are read."""
         for node in self.nodes:
             for path, content in node.disk.files().items():
                 yield f"the file {path} of node {node.member.node}", content
@@ -307,6 +321,13 @@ class MarkedShop(Cluster):
         for path in self.directory.rglob("*"):
             if path.is_file():
                 yield f"the file {path.relative_to(self.directory)}", path.read_bytes()
+        self.topics()  # which renews the metadata
+        topics = [name for name in self.engine.cluster.metadata.topics if not name.startswith("__")]
+        for topic in topics:
+            yield f"the topic {topic}", b"".join(map(unpacked, self.run(self._read(topic))))
+        if with_gateways:
+            hosts = [node.name for node in self.nodes]
+            yield from self.run(shown_by_gateways(self.engine, hosts, topics))
 
     async def _read(self, topic):
         deadline = self.engine.deadline(None)
@@ -318,10 +339,11 @@ class MarkedShop(Cluster):
         records = (record for batch in batches for record in batch.records())
         return [(record.key or b"") + (record.value or b"") for record in records]
 
-    def leaks(self, columns):
+    def leaks(self, columns, *, with_gateways=False):
         """Return the places that have a secret of these columns."""
         secrets = [secret.encode() for column in columns for secret in self.secrets[column]]
-        return [name for name, content in self.places() if any(each in content for each in secrets)]
+        places = self.places(with_gateways=with_gateways)
+        return [name for name, content in places if any(each in content for each in secrets)]
 
 
 def with_mail(order, user):
@@ -344,5 +366,9 @@ def unpacked(record):
 def marked_shop(directory, database, seed, nodes=3):
     shop = MarkedShop(directory, database, random.Random(seed))
     knobs = *TINY_OBJECTS, *WITHOUT_WAITS, (world, "SMALL_STORE", LARGE_JOURNAL)
+    knobs += ((reporter, "REPEAT_S", 1.0),)  # an erasure waits for reports of workers
     with patched(knobs), shop.running(seed, nodes):
+        for node in shop.nodes:
+            http = node.gateways[-1]
+            http._arguments = structs.replace(http._arguments, serves_data=True, serves_ui=True)
         yield shop

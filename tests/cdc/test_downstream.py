@@ -9,7 +9,7 @@ import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import pytest
 
@@ -35,6 +35,7 @@ from aegis_cluster.cdc.mirror.mirror import Mirror
 from aegis_cluster.client.delivery import DeliveryTracker
 from aegis_cluster.client.message import ReceivedMessage
 from aegis_cluster.client.read.subscribe_config import AckMode
+from aegis_cluster.client.reporter import Reporter
 from aegis_cluster.client.service import BackgroundPart
 from aegis_cluster.client.session import BackgroundActivity
 from aegis_cluster.config import StreamingConfig
@@ -93,6 +94,8 @@ def test_a_cancelled_read_keeps_the_transaction_whole() -> None:
 
         is_closed = False
         settings = StreamingConfig()
+        session = SimpleNamespace(reporter=Reporter(lambda: None))
+        positions: ClassVar = {}
 
         def __init__(self) -> None:
             delivery = DeliveryTracker()

@@ -1,5 +1,7 @@
 """What a connector has hidden stays so, and its erasure makes no reader miss a change."""
 
+import re
+
 import pytest
 
 from aegis_cluster import versions
@@ -7,6 +9,7 @@ from aegis_cluster.cdc import CDCConfig, OutboxConfig, SourceError
 from aegis_cluster.cdc.control_topic import store
 from aegis_cluster.cdc.hidden_columns import COLUMNS
 from aegis_cluster.errors import OffsetOutOfRange
+from aegis_cluster.stream import StreamProcessor, changes
 from tests.edits.captured_shop import Version, captured_shop
 
 pytestmark = pytest.mark.usefixtures("quiet")
@@ -191,7 +194,114 @@ def test_a_queue_holds_the_erasure(shop):
     assert "caught up: queue" in masked.part.state.erasing
 
 
-def test_a_reader_without_a_name_learns_that_it_was_passed(shop):
+def test_a_subscription_without_a_name_holds_the_erasure_while_it_is_open(shop):
+    deploy(shop)
+    cdc = shop.cdc(shop.engine, connector=False)
+    fast, slow = (shop.run(cdc.subscribe("users").__aenter__()) for _ in range(2))
+    masked = running(shop, **MASK)
+
+    async def read(subscription):
+        return [(await anext(subscription)).new_row["mail"] for _ in range(8)]
+
+    assert shop.run(read(fast)) == [f"{n}@mail" for n in range(1, 5)] + ["***"] * 4
+    shop.sleep(10)
+    assert "a subscription without a name" in masked.part.state.erasing
+    assert shop.run(read(slow))[0] == "1@mail"
+    for subscription in (fast, slow):
+        shop.run(subscription.close())
+    wait_until_erased(shop, masked)
+
+
+def with_audit(shop, audit, **settings):
+    return shop.connector(tables={"users": CDCConfig(**settings), "orders": CDCConfig(**audit)})
+
+
+@pytest.mark.parametrize("remedy", ["accept_loss", "keep"])
+@pytest.mark.parametrize("audit", [{"snapshot": False}, {"operations": ["insert", "update"]}])
+def test_history_that_no_snapshot_brings_back_is_erased_only_if_that_is_accepted(
+    shop, audit, remedy
+):
+    first = with_audit(shop, audit)
+    assert first.start() is None
+    shop.insert("orders")
+    shop.change("DELETE FROM orders WHERE id = 9")
+    shop.settle(first)
+    first.stop()
+    (text,) = with_audit(shop, audit, **MASK).plan().refusals
+    assert "the rows of orders" in text
+    assert text in str(with_audit(shop, audit, **MASK).start())
+    masked = with_audit(shop, audit, **MASK, **{remedy: re.search(rf"{remedy}='(\w+)'", text)[1]})
+    assert bool(masked.plan().losses) == (remedy == "accept_loss")
+    assert masked.start() is None
+    shop.settle(masked)
+    wait_until_erased(shop, masked)
+    assert last_user(shop)["mail"] == "***"
+    assert ("9@mail" in str(feed(shop))) == ("1@mail" in str(feed(shop))) == (remedy == "keep")
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+@pytest.mark.parametrize("hiding", [{"masks": {"name": "***"}}, {"columns": ["id", "mail"]}])
+def test_a_table_that_hides_columns_erases_a_dropped_one(shop, hiding, is_running):
+    connector = running(shop, **hiding)
+    if not is_running:
+        connector.stop()
+    shop.insert("users")
+    shop.change("ALTER TABLE users DROP COLUMN mail")
+    connector = connector if is_running else running(shop, **hiding)
+    shop.until("it is being erased", lambda: connector.part.state.erasing, every_s=0.01)
+    wait_until_erased(shop, connector)
+    assert "@mail" not in str(users(shop))
+    assert len(feed(shop)) == 9
+
+
+def test_a_dropped_column_costs_no_history_that_no_snapshot_brings_back(shop):
+    audit, hiding = {"snapshot": False}, {"masks": {"name": "***"}}
+    connector = with_audit(shop, audit, **hiding)
+    assert connector.start() is None
+    shop.insert("orders")
+    shop.settle(connector)
+    shop.change("ALTER TABLE users DROP COLUMN mail")
+    shop.until("it says so", lambda: "higher revision" in (connector.part.state.erasing or ""))
+    assert "9@mail" in str(feed(shop))
+    connector.stop()
+    (text,) = with_audit(shop, audit, **hiding, revision=1).plan().refusals
+    accepted = re.search(r"accept_loss='(\w+)'", text)[1]
+    connector = with_audit(shop, audit, **hiding, revision=1, accept_loss=accepted)
+    assert connector.start() is None
+    wait_until_erased(shop, connector)
+    assert "@mail" not in str(feed(shop))
+
+
+@pytest.mark.parametrize("topic", [None, "rejected"])
+def test_a_mirrors_dead_letters_lose_the_values_and_keep_all_else(shop, topic):
+    for table in ("users", "orders"):
+        shop.sql("copy.db", f"CREATE TABLE {table} (id PRIMARY KEY CHECK (id % 4), name, mail)")
+    connector = running(shop)
+    mirror = shop.mirror(on_error="dead_letter", dead_letter=topic)
+    assert mirror.start() is None
+    shop.change("DELETE FROM orders WHERE id = 8")
+    shop.settle(connector, mirror)
+    connector.stop()
+    deploy(shop, **MASK)
+    letters = shop.records(topic or "shop.dead")
+    assert {it.payload["after"]["mail"] for it in letters} == {"***", "8@mail"}
+    assert all(it.headers["topic"] == "shop" for it in letters)
+
+
+def test_a_processors_dead_letters_hold_the_erasure_until_they_expire(shop):
+    deploy(shop)
+    app = StreamProcessor(None, "app", on_error="dead_letter", state_dir=shop.directory / "state")
+    app.source(changes("shop", "users")).map(lambda _: 1 / 0).sink("out")
+    shop.run(shop.engine.create_topic("out"))
+    shop.run(app.start(shop.engine))
+    masked = running(shop, **MASK)
+    shop.until("it says so", lambda: "app.dead to expire" in masked.part.state.erasing)
+    assert "1@mail" in str(shop.payloads("app.dead"))
+    shop.aegis(re.search("`aegis (.*?)`", masked.part.state.erasing)[1])
+    wait_until_erased(shop, masked)
+
+
+def test_a_reader_of_the_topic_without_a_group_learns_that_it_was_passed(shop):
     deploy(shop)
     subscriber = shop.engine.subscribe("shop", start="earliest")
     shop.run(subscriber.__aenter__())

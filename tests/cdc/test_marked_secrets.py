@@ -1,8 +1,11 @@
-"""What a connector has hidden is in no topic, file or object once its erasure is complete, and all
-copies still equal the database."""
+"""What a connector has hidden is in no topic, file, object or gateway's answer once its erasure
+is complete, and all copies still equal the database."""
 
 import re
+import sqlite3
+from contextlib import closing
 from dataclasses import replace
+from hashlib import blake2b
 
 import pytest
 
@@ -11,9 +14,11 @@ from aegis_cluster.broker.maintenance import erasure
 from aegis_cluster.broker.tiering.writers import RemoteWriters
 from aegis_cluster.cdc import CDCConfig
 from aegis_cluster.cdc.edits import connector as connector_edits
+from aegis_cluster.cdc.edits.rejected import RejectedChanges
 from aegis_cluster.cdc.hidden_columns import TableColumns
 from aegis_cluster.cdc.mirror.columns import MirroredColumns
 from aegis_cluster.storage.journal.journal import Journal
+from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
 from aegis_cluster.stream.views.input_steps import LoggedStep
 from aegis_cluster.testing.postgres_server import postgres
 from aegis_cluster.testing.simulator.scheduler import SECOND
@@ -25,9 +30,17 @@ from tests.planted import assert_found, fails, replacing, shared
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 
-READERS = ("debezium", "live_table", "view")
+READERS = ("debezium", "live_table", "view", "picky_mirror")
+PLACES = ("the topic", "the file", "Kafka's shop", "shop/messages", "shop/search", "shop/keys")
 MOVES = ("mask", "exclude", "add_column", "drop_column", "roll_back", "erase_subject")
-FAULTS = ("kill_connector", "kill_reader", "lose_power", "stop_reader", "lose_store", "nothing")
+FAULTS = (
+    "kill_connector",
+    "kill_reader",
+    "lose_power",
+    "stop_reader",
+    "lose_store",
+    "keep_writing",
+)
 
 
 def initial(value):
@@ -41,6 +54,8 @@ class Trial:
         self.shop = shop
         self.chance = chance = shop.chance
         readers = chance.sample(READERS, chance.randint(1, 3)) if readers is None else readers
+        if "live_table" in readers:
+            readers = [*readers, "second_table"]
         self.topic = TopicConfig(partitions=chance.choice([1, 2]))
         if chance.random() < 0.5 if is_tiered is None else is_tiered:
             shop.add_store()
@@ -60,7 +75,8 @@ class Trial:
         shop.write_briefly(100)
         self.work()
         shop.sleep(3)
-        assert shop.leaks(["mail"]), "The search finds nothing."
+        found = " ".join(shop.leaks(["mail"], with_gateways=True))
+        assert [place for place in PLACES if place not in found] == [], "The search is blind."
 
     def work(self):
         self.shop.write()
@@ -91,16 +107,21 @@ class Trial:
             self.hidden.add(name)
 
     def drop_column(self, fault):
-        """The copies lose it at once, and the history with a higher revision."""
+        """A table that hides nothing keeps its history until its settings say otherwise."""
         if "passport" not in self.shown() or "passport" in self.config.masks:
             return
         self.shop.change("ALTER TABLE users DROP COLUMN passport")
         self.shop.columns.remove("passport")
-        self.work()
-        self.check_copies()
-        columns = ["id", *self.shown()]
-        config = replace(self.config, columns=columns, revision=self.config.revision + 1)
-        self.hide(config, "passport", fault)
+        if self.config.masks and not self.config.columns:
+            self.hidden.add("passport")
+            self.shop.until("it begins", lambda: self.connector.part.state.erasing, every_s=0.01)
+            self.check_erasure()
+        else:
+            self.work()
+            self.check_copies()
+            columns = ["id", *self.shown()]
+            config = replace(self.config, columns=columns, revision=self.config.revision + 1)
+            self.hide(config, "passport", fault)
 
     def roll_back(self, _):
         if self.earlier:
@@ -152,13 +173,21 @@ class Trial:
             process.kill()
             process.start()
         shop.write()
-        try:
-            shop.until("it is erased", lambda: self.connector.part.state.erasing is None)
-        except TimeoutError:
-            pytest.fail(f"{self.connector.part.state}")
-        assert shop.leaks(self.hidden) == []
+        self.check_erasure(is_busy=fault == "keep_writing")
 
     # ---- checks
+
+    def check_erasure(self, *, is_busy=False):
+        def is_erased():
+            if is_busy:  # so that no worker rests
+                self.shop.change(f"UPDATE users SET name = '{self.shop.secret('name')}'")
+            return self.connector.part.state.erasing is None
+
+        try:
+            self.shop.until("it is erased", is_erased, every_s=0.5 if is_busy else 0.25)
+        except TimeoutError:
+            pytest.fail(f"{self.connector.part.state}")
+        assert self.shop.leaks(self.hidden, with_gateways=True) == []
 
     def expected_users(self):
         columns = ["id", *self.shown()]
@@ -183,6 +212,7 @@ class Trial:
         orders = dict(shop.database.run("SELECT id, buyer FROM orders"))
         inserted = {number for number in orders if number >= self.first_order}
         shop.sleep(3)
+        shop.until("all orders are delivered", lambda: shop.delivered >= inserted)
         assert shop.delivered == inserted
         if "view" in self.readers:
             contacts = [{c: user[c] for c in ("id", "name", "mail")} for user in users.values()]
@@ -239,6 +269,54 @@ def test_mariadb(tmp_path, seed):
         run(tmp_path, ServerShop(server), 300 + seed)
 
 
+def hashed(value):
+    return blake2b(value.encode(), digest_size=8).hexdigest()
+
+
+def mask_a_key(directory, database):
+    """Marks and records of skipped changes have keys too."""
+    with marked_shop(directory, database, 0, nodes=1) as shop:
+        database.run(
+            "CREATE TABLE logins (login varchar(40) PRIMARY KEY, n integer)"
+            + " WITHOUT ROWID" * isinstance(database, SQLiteShop)
+        )
+        for number in range(4):
+            database.run(f"INSERT INTO logins VALUES ('{shop.secret('login')}', {number})")
+        with closing(sqlite3.connect(shop.directory / "copy.db")) as copy:
+            copy.execute("CREATE TABLE logins (login PRIMARY KEY, n CHECK (n))")
+        topic = TopicConfig(partitions=4)
+        connector = shop.connector(CDCConfig(), topic).start()
+        mirror = shop.mirror("copy.db", on_error="skip").start()
+        shop.settle(connector)
+        mirror.run(mirror.part.caught_up())
+        assert "the topic aegis.cdc" in shop.leaks(["login"])
+        connector.stop()
+        connector = shop.connector(CDCConfig(masks={"login": hashed}), topic, "logins").start()
+        shop.until("it is erased", lambda: connector.part.state.erasing is None)
+        assert shop.leaks(["login"]) == []
+        with closing(sqlite3.connect(shop.directory / "copy.db")) as copy:
+            logins = copy.execute("SELECT login FROM logins ORDER BY n").fetchall()
+        assert logins == [(hashed(login),) for login in shop.secrets["login"][1:]]
+
+
+def test_a_masked_key_of_sqlite(tmp_path):
+    mask_a_key(tmp_path, SQLiteShop(tmp_path))
+
+
+@needs_postgres()
+@pytest.mark.release
+def test_a_masked_key_of_postgres(tmp_path):
+    with postgres() as server:
+        mask_a_key(tmp_path, ServerShop(server))
+
+
+@needs_mysql()
+@pytest.mark.release
+def test_a_masked_key_of_mysql(tmp_path):
+    with mysql("9") as server:
+        mask_a_key(tmp_path, ServerShop(server))
+
+
 async def no_topics(*_):
     return []
 
@@ -254,6 +332,12 @@ MISTAKES = {
         replacing(erasure, "_behind", lambda *_: []), [("mask", "stop_reader")], (),
     ),
     "live tables are left": (replacing(erasure, "_stages", lambda *_: []), MASK, ("live_table",)),
+    "workers are not awaited": (
+        replacing(ActiveTasks, "swept_ms", 0), [("mask", "keep_writing")], ("view",),
+    ),
+    "dead letters are left": (
+        replacing(RejectedChanges, "_is_erased", lambda *_: False), MASK, ("picky_mirror",),
+    ),
     "a view keeps replaced rows": (replacing(LoggedStep, "_hides", False), MASK, ("view",)),
     "Debezium's topics are left": (
         replacing(connector_edits, "debezium_topics", no_topics), MASK, ("debezium",),

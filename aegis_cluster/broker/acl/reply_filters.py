@@ -98,7 +98,8 @@ def reports(visibility: Visibility, reply: Reports) -> None:
 
 def awaited(visibility: Visibility, reply: erasure.ErasureState) -> None:
     for row in reply.awaited:
-        is_hidden = row.kind in GROUP_BASED_KINDS and not visibility.sees(Kind.GROUP, row.name)
+        is_group = row.kind in (*GROUP_BASED_KINDS, "workers")
+        is_hidden = is_group and not visibility.sees(Kind.GROUP, row.name)
         if is_hidden or (row.kind == "topic" and not visibility.topic(row.name)):
             row.name = HIDDEN_TOPIC
 

@@ -7,14 +7,15 @@ from typing import TYPE_CHECKING
 
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.wire.messages.erasure import AskReaders, LogReader, LogReaders
-from aegis_cluster.wire.messages.reports import GROUP_BASED_KINDS
+from aegis_cluster.wire.messages.reports import GROUP_BASED_KINDS, READER, ConsumerIdentity
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.groups.coordinator import GroupCoordinator
 
 
 def readers_of(coordinator: GroupCoordinator, request: AskReaders) -> LogReaders:
-    return LogReaders((*_with_groups(coordinator, request), *_with_offsets(coordinator, request)))
+    kinds = _with_groups, _with_offsets, _without_names
+    return LogReaders(tuple(reader for find in kinds for reader in find(coordinator, request)))
 
 
 def _with_groups(coordinator: GroupCoordinator, request: AskReaders) -> Iterator[LogReader]:
@@ -29,9 +30,14 @@ def _with_groups(coordinator: GroupCoordinator, request: AskReaders) -> Iterator
             offset = 0
         else:
             continue
-        report = reports.row(users[name]).report if name in users else None
-        writes = report.writes if report is not None and report.is_view else None
-        yield LogReader(users[name].kind if name in users else "group", name, offset, writes)
+        user = users.get(name)
+        if user is None or user.kind != "processor":
+            yield LogReader(user.kind if user else "group", name, offset)
+            continue
+        report = reports.row(user).report
+        lags = (it.lag_ms + age_ms for it, age_ms in reports.running(user) if it.lag_ms is not None)
+        writes = report.writes if report else ()
+        yield LogReader(user.kind, name, offset, writes, max(lags, default=0))
 
 
 def _with_offsets(coordinator: GroupCoordinator, request: AskReaders) -> Iterator[LogReader]:
@@ -43,3 +49,13 @@ def _with_offsets(coordinator: GroupCoordinator, request: AskReaders) -> Iterato
         if report is not None and (report.offsets is not None or report.state != "failed"):
             offset = dict(report.offsets or ()).get(request.number, 0)
             yield LogReader(subject.kind, subject.name, offset)
+
+
+def _without_names(coordinator: GroupCoordinator, request: AskReaders) -> Iterator[LogReader]:
+    """A subscription without a name has no position once its process has ended."""
+    subject = ConsumerIdentity(READER, request.topic, "")
+    if subject in coordinator.reports:
+        for report, _ in coordinator.reports.running(subject):
+            yield LogReader(
+                READER, report.client, dict(report.offsets or ()).get(request.number, 0)
+            )

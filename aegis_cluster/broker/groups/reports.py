@@ -246,6 +246,15 @@ class Reports:
         still_ms = max(0, age(shown.moved_ms))
         return ReportedConsumer(subject, shown.report, count, silent_ms, still_ms, *rest)
 
+    def running(self, subject: ConsumerIdentity) -> list[tuple[Report, int]]:
+        """Return the report of each process that may still run, with its age."""
+        consumer = self._consumers[subject]
+        processes = self._alive(consumer)
+        last = consumer.last
+        if consumer.is_inherited and last and last.report.state not in ENDED:
+            processes += [last] * self._may_still_run(last)
+        return [(it.report, max(0, self._time.age(it.heard_ms))) for it in processes]
+
     def _alive(self, consumer: _ReportingConsumer) -> list[_Process]:
         age = self._time.age
         for origin in [

@@ -4,8 +4,9 @@ The work is that of retention and compaction. This module starts it, and finds o
 ended everywhere. Nothing is stored: the connector repeats its request, and a new leader checks
 everything again.
 
-Live tables have copies of a feed's rows in topics of their own. Those follow the feed: first the
-records in transit between tasks are cut, and then the state and the results are compacted.
+Processors have copies of a feed's rows in topics of their own. Those follow the feed: first the
+records in transit between tasks are cut, and then the state and the results are compacted. The
+processors that read these results follow in turn.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from aegis_cluster.wire.messages.erasure import (
     SealLog,
 )
 from aegis_cluster.wire.messages.records import LogStart
+from aegis_cluster.wire.messages.reports import READER
 from aegis_cluster.wire.messages.subscription_admin import (
     AgedLog,
     AskRetentionHolds,
@@ -57,6 +59,7 @@ if TYPE_CHECKING:
 
 CALL_MS: Final = 2_000
 AWAITED_MAX: Final = 20
+_WITHOUT_COPIES: Final = ("group", "queue", READER)
 
 
 class _Call(NamedTuple):
@@ -74,12 +77,14 @@ _Steps: TypeAlias = Generator[list[_Call], list[Any], Any]
 
 @dataclass(slots=True)
 class _Copies:
-    """How far the topics of live tables have followed an erasure.
+    """How far the topics of processors have followed an erasure.
 
+    staged_ms: when the newest stage has begun.
     sealed: the offsets of the logs in this stage.
     """
 
     before: int
+    staged_ms: int
     stage: int = 0
     sealed: dict[LogId, int] = field(default_factory=dict)
 
@@ -94,7 +99,8 @@ class Erasures:
         self._compaction = compaction
         self._remote = remote
         self._leaders = LeaderCache(env)
-        self._copies: dict[LogId, _Copies] = {}
+        self._copies: dict[LogId, dict[tuple[str, ...], _Copies]] = {}
+        """By log, and by the way on which the erasure has come there."""
         self._wipes: dict[LogId, tuple[int, int]] = {}
         """For each replica, its last erased offset and the wipe of the journal that follows it."""
         env.registry.register(
@@ -143,21 +149,28 @@ class Erasures:
         partition, topic = self._leader(request.log)
         before = RecordOffset(min(request.before, partition.high_watermark))
         is_feed = topic.settings.kind == FEED_KIND
+        is_cut = is_feed or not topic.settings.compacts
+        is_sink = is_copy and not is_cut and topic.role is not PROCESSOR
         readers: list[LogReader] = []
-        if is_feed or not topic.settings.compacts:
+        if is_cut or is_sink:
             readers = yield from self._readers(partition)
             partition, topic = self._leader(request.log)
-            if behind := _behind(partition, readers, before, request.copied_to):
-                return behind
-            if before > partition.log_start_offset:
-                if not (is_feed or is_copy):
-                    return [Awaited("topic", topic.name)]
-                partition.advance_log_start(before)
+        processors = [
+            it for it in readers if it.writes is not None and it.name not in request.passed
+        ]
+        if behind := _behind(
+            partition, readers if is_cut else processors, before, request.copied_to
+        ):
+            return behind
+        if is_cut and before > partition.log_start_offset:
+            if not (is_feed or is_copy):
+                return [Awaited("topic", topic.name)]
+            partition.advance_log_start(before)
         awaited = yield from self._replicas(partition, before)
         if self._remote is not None and self._remote.has_objects_before(partition, before):
             awaited.append(Awaited("storage"))
-        if is_feed:
-            awaited += yield from self._live_tables(request, readers)
+        if processors and (is_feed or is_sink):
+            awaited += yield from self._processors(request, processors)
         return awaited
 
     def _readers(self, partition: Partition) -> _Steps:
@@ -204,12 +217,23 @@ class Erasures:
             if reply is None or not reply.is_erased
         ]
 
-    def _live_tables(self, request: EraseLog, readers: Sequence[LogReader]) -> _Steps:
-        copies = self._copies.get(request.log)
-        if copies is None or copies.before != request.before:
-            copies = self._copies[request.log] = _Copies(request.before)
+    def _processors(self, request: EraseLog, readers: Sequence[LogReader]) -> _Steps:
+        # Each partition of a feed asks with a seal of its own, and the latest covers the others.
+        known = self._copies.setdefault(request.log, {})
+        copies = known.get(request.passed)
+        if copies is None or copies.before < request.before:
+            copies = known[request.passed] = _Copies(request.before, self._env.now_ms)
+        passed = (*request.passed, *sorted(reader.name for reader in readers))
         stages = _stages([*self._env.metadata.topics.values()], readers)
         while (stage := copies.stage) < len(stages):
+            # A task may commit an offset before the consistent point that replaces its rows. Its
+            # files lose them later still.
+            if stage in (0, len(stages) - 1) and not copies.sealed:
+                since_ms = self._env.now_ms - copies.staged_ms
+                if busy := [
+                    Awaited("workers", it.name) for it in readers if it.swept_ms > since_ms
+                ]:
+                    return busy
             logs = {it.log_id: topic.name for topic in stages[stage] for it in topic.partitions}
             sealed = copies.sealed
             new = [log_id for log_id in logs if log_id not in sealed]
@@ -218,17 +242,18 @@ class Erasures:
             replies = yield [_Call(log_id, SealLog(log_id), LogStart) for log_id in new]
             sealed |= {log_id: it.offset for log_id, it in zip(new, replies, strict=True) if it}
             replies = yield [
-                _Call(log_id, EraseLog(log_id, offset, offset), ErasureState)
+                _Call(log_id, EraseLog(log_id, offset, offset, passed), ErasureState)
                 for log_id, offset in asked.items()
             ]
-            done = {
-                log_id for log_id, it in zip(asked, replies, strict=True) if it and not it.awaited
-            }
-            if names := sorted({name for log_id, name in logs.items() if log_id not in done}):
-                return [Awaited("topic", name) for name in names]
+            answered = {log_id: it for log_id, it in zip(asked, replies, strict=True) if it}
+            silent = sorted({name for log_id, name in logs.items() if log_id not in answered})
+            awaited = [each for state in answered.values() for each in state.awaited]
+            if awaited or silent:
+                return [*awaited, *(Awaited("topic", name) for name in silent)]
             if copies.stage == stage:  # a repeated request may have gone on meanwhile
                 copies.stage += 1
                 copies.sealed = {}
+                copies.staged_ms = self._env.now_ms
         return []
 
     def _run(
@@ -285,7 +310,7 @@ class Erasures:
         if not is_free or partition.log.has_dropped_files:
             return False
         checkpoints = self._env.store.checkpoints
-        if self._wipes.get(log_id, (None,))[0] != before:
+        if self._wipes.get(log_id, (-1,))[0] < before:
             self._wipes[log_id] = before, checkpoints.wipe_journal()
         return checkpoints.wipes >= self._wipes[log_id][1]
 
@@ -304,15 +329,14 @@ def _behind(
     return [
         Awaited(reader.kind, reader.name)
         for reader in readers
-        if max(reader.offset, start) < (read_to if reader.kind in ("group", "queue") else copied_to)
+        if max(reader.offset, start) < (read_to if reader.kind in _WITHOUT_COPIES else copied_to)
     ]
 
 
 def _stages(topics: Sequence[TopicInfo], readers: Sequence[LogReader]) -> list[list[TopicInfo]]:
-    """Return the topics of the readers' live tables, in the order in which they are erased."""
-    tables = [reader for reader in readers if reader.writes is not None]
-    prefixes = tuple(f"{reader.name}." for reader in tables)
-    sinks = {topic for reader in tables for topic in reader.writes or ()}
+    """Return the topics of some processors, in the order in which they are erased."""
+    prefixes = tuple(f"{reader.name}." for reader in readers)
+    sinks = {topic for reader in readers for topic in reader.writes or ()}
     own = [topic for topic in topics if topic.role is PROCESSOR and topic.name.startswith(prefixes)]
     in_transit = [topic for topic in own if topic.name.endswith(REPARTITION_SUFFIX)]
     written = [*own, *(topic for topic in topics if topic.name in sinks)]

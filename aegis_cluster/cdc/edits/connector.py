@@ -6,6 +6,7 @@ new settings. They are removed from it once the feed has their rows, so a crash 
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -26,17 +27,21 @@ from aegis_cluster.cdc.edits.decision import (
     SourceDefinition,
     decide,
     inferred,
+    only_in_history,
 )
 from aegis_cluster.cdc.edits.erasure import (
     Erasure,
     debezium_topics,
+    dropped_columns,
     erase,
     seal,
     tables_to_keep,
     waiting_for,
+    with_masked_keys,
 )
-from aegis_cluster.cdc.edits.selections import Selection, as_json, from_json
-from aegis_cluster.cdc.feed_log import feed_if_any
+from aegis_cluster.cdc.edits.rejected import RejectedChanges
+from aegis_cluster.cdc.edits.selections import Selection, as_json, from_json, listed
+from aegis_cluster.cdc.feed_log import FeedLog, feed_if_any
 from aegis_cluster.cdc.hidden_columns import StoredColumns, closed_at, load_columns
 from aegis_cluster.cdc.names import captured_in, is_table
 from aegis_cluster.cdc.source import RESNAPSHOT_ADVICE
@@ -78,6 +83,7 @@ class StoredConnector(msgspec.Struct, frozen=True):
     snapshots, archives: see `Decision`. The snapshots are not complete yet.
     are_requested: the source has recorded these snapshots.
     erasure: None once the feed's history has no value that the definition hides.
+    dropped: the erasure of dropped columns, until it begins.
     """
 
     feed: str
@@ -90,6 +96,7 @@ class StoredConnector(msgspec.Struct, frozen=True):
     accepted: tuple[str, ...] = ()
     released: tuple[str, ...] = ()
     erasure: Erasure | None = None
+    dropped: Erasure | None = None
 
 
 class ConnectorPlanner(Planner):
@@ -284,8 +291,13 @@ class ConnectorEdits:
         self._started_ms = started_ms or now_ms()
         self._stored: StoredConnector | None = None
         self._next = StoredConnector(str(feed.identity), planner.current)
+        self._catalog: Catalog | None = None
+        self._storing = asyncio.Lock()
+        self._has_dropped = asyncio.Event()
         self.columns = StoredColumns()
         """What the feed has kept out so far."""
+        self.masked_keys = set[str]()
+        """The tables that have a mask on their key."""
 
     @property
     def has_snapshots(self) -> bool:
@@ -295,9 +307,9 @@ class ConnectorEdits:
     @property
     def erasing(self) -> str | None:
         """A sentence about the erasure, while there is one."""
-        if self._next.erasure is None:
-            return None
-        return f"The earlier values of {self._next.erasure} are being erased."
+        dropped = self._next.dropped
+        erasure = Erasure.joined(self._next.erasure, dropped.hidden if dropped else {})
+        return None if erasure is None else f"The earlier values of {erasure} are being erased."
 
     async def decide(self) -> Decision:
         """Compare settings. Raises `ConfigError` if the connector must not write to the feed."""
@@ -312,12 +324,22 @@ class ConnectorEdits:
         if refusals := decision.as_plan().refusals:
             raise ConfigError(f"The connector of {name} cannot start. {' '.join(refusals)}")
         self._stored = stored
+        self._catalog = None
+        if self.columns.tables:
+            found = await CatalogReader(self._engine.cluster, name).read(
+                self._engine.deadline(None)
+            )
+            self._catalog = found.catalog if found else None
         if stored is not None and stored.definition == self._planner.current:
             self._next = stored
             return decision
         snapshots = dict(stored.snapshots if stored else {})
         for table, empties in decision.snapshots.items():
             snapshots[table] = empties or snapshots.get(table, False)
+        erasure = Erasure.joined(stored.erasure if stored else None, decision.hidden)
+        dropped = stored.dropped if stored else None
+        if dropped and decision.hidden:  # the edit may have accepted the loss that has held it up
+            erasure, dropped = Erasure.joined(erasure, dropped.hidden), None
         self._next = StoredConnector(
             str(self._feed.identity),
             self._planner.current,
@@ -328,7 +350,8 @@ class ConnectorEdits:
             replaced=decision.replaced,
             accepted=tuple(sorted(decision.accepted)),
             released=tuple(sorted(decision.released)),
-            erasure=Erasure.joined(stored.erasure if stored else None, decision.hidden),
+            erasure=erasure,
+            dropped=dropped,
         )
         return decision
 
@@ -346,27 +369,62 @@ class ConnectorEdits:
         for lost in decision.losses:
             log.warning("The copies of feed %s lose %s.", self._feed.name, lost)
 
+    async def follow(self, catalog: Catalog | None, settings: TableSettings) -> None:
+        """Note the columns that a catalog has lost, before the feed gets it."""
+        if catalog is None or catalog is self._catalog:
+            return
+        self.masked_keys = with_masked_keys(catalog, settings)
+        if self._catalog and (columns := dropped_columns(self._catalog, catalog)):
+            async with self._storing:
+                dropped = Erasure.joined(self._next.dropped, columns)
+                await self._store(msgspec.structs.replace(self._next, dropped=dropped))
+            self._has_dropped.set()
+        self._catalog = catalog
+
     async def carry_out(
         self,
         snapshots: NotedSnapshots,
         checkpoints: Checkpoints,
         show: Callable[[str | None], None],
     ) -> None:
-        """Take the snapshots, and erase the history.
+        """Take the snapshots, and erase the history, until cancelled.
 
         show: gets `erasing`, with what that waits for.
         """
         pauses = RetryDelays(_LOOKS)
-        while self.has_snapshots or self._next.erasure is not None:
+        while True:
+            self._has_dropped.clear()
+            if not (self.has_snapshots or self.erasing):
+                await self._has_dropped.wait()
+                show(self.erasing)
             try:
-                await self._seal_feed(checkpoints.tracker.settings)
+                obstacle = await self._add_dropped(checkpoints.tracker.settings)
+                await self._seal_feed(snapshots, checkpoints)
                 await self._take_snapshots(snapshots, checkpoints)
-                waiting = await self._erase(checkpoints)
+                waiting = await self._erase(checkpoints) or obstacle
             except AegisError as error:
                 waiting = str(error)
             show(self.erasing and f"{self.erasing} {waiting}".rstrip())
             if waiting:
                 await pauses.wait()
+
+    async def _add_dropped(self, settings: TableSettings) -> str:
+        """Have the erasure cover the dropped columns. Returns what is in the way, if anything."""
+        async with self._storing:
+            stored = self._next
+            if stored.dropped is None:
+                return ""
+            definition = stored.definition
+            captured = filter(definition.source.captures, settings.tables)
+            if lost := only_in_history(definition, captured, (*stored.archives, *stored.released)):
+                return (
+                    f"That would delete the rows of {listed(lost)} that only the feed's history"
+                    f" has. To go on, give {min(stored.dropped.hidden)} a higher revision, and the"
+                    " accept_loss that the start then names."
+                )
+            erasure = Erasure.joined(stored.erasure, stored.dropped.hidden)
+            await self._store(msgspec.structs.replace(stored, erasure=erasure, dropped=None))
+        return ""
 
     async def _take_snapshots(self, snapshots: NotedSnapshots, checkpoints: Checkpoints) -> None:
         """Request the snapshots, and wait until the feed has their rows."""
@@ -379,7 +437,7 @@ class ConnectorEdits:
         await self._update(snapshots={})
         checkpoints.tracker.emptied = []
 
-    async def _seal_feed(self, settings: TableSettings) -> None:
+    async def _seal_feed(self, snapshots: NotedSnapshots, checkpoints: Checkpoints) -> None:
         """Begin the erasure, unless nodes may still go back to a release that cannot do it."""
         engine = self._engine
         name = self._feed.name
@@ -392,9 +450,17 @@ class ConnectorEdits:
             is_possible = await engine.cluster.supports_feature(
                 versions.ERASURES, engine.deadline(None)
             )
-        if is_possible:
-            tables = await tables_to_keep(engine, name, settings)
-            await self._begin_erasing(erasure, {name: await seal(engine, name)}, tables)
+        if not is_possible:
+            return
+        # Frames repeat the last mark, which may have a key in the clear until a new one follows.
+        if self.masked_keys & erasure.hidden.keys():
+            await self._take_snapshots(snapshots, checkpoints)
+        await checkpoints.reach()  # changes from before a migration have the dropped columns
+        tables = await tables_to_keep(engine, name, checkpoints.tracker.settings)
+        seals = {name: await seal(engine, name)}
+        points = await FeedLog(engine.cluster, self._feed).read(engine.deadline(None))
+        erasure = msgspec.structs.replace(erasure, position=max(at.position for at in points))
+        await self._begin_erasing(erasure, seals, tables)
 
     async def _begin_erasing(
         self, erasure: Erasure, seals: dict[str, list[int]], tables: Iterable[str]
@@ -420,20 +486,35 @@ class ConnectorEdits:
             await self._update(erasure=erasure)
         for topic, seals in erasure.seals.items():
             copied_to = erasure.copied_to if topic == name else seals
-            if awaited := await erase(engine, topic, seals, copied_to):
+            deletes = topic not in erasure.unhandled
+            if awaited := await erase(engine, topic, seals, copied_to, deletes=deletes):
                 return waiting_for(name, awaited)
-        # Only now is it certain that no publisher writes further old values.
-        tables = [t for t in checkpoints.tracker.settings.tables if is_table(t, erasure.hidden)]
-        if len(erasure.seals) == 1 and (topics := await debezium_topics(engine, name, tables)):
-            more = {topic: await seal(engine, topic) for topic in topics}
-            await self._begin_erasing(erasure, erasure.seals | more, erasure.hidden)
-        else:
+        # Only now is it certain that no reader copies further old values.
+        if len(erasure.seals) > 1 or not await self._seal_copies(erasure, checkpoints):
             await self._update(erasure=None)
             log.info("The feed %s has erased the earlier values of %s.", name, erasure)
         return ""
 
+    async def _seal_copies(self, erasure: Erasure, checkpoints: Checkpoints) -> bool:
+        """Extend the erasure to topics with copies of changes. Returns whether there are any."""
+        engine = self._engine
+        name = self._feed.name
+        tables = [t for t in checkpoints.tracker.settings.tables if is_table(t, erasure.hidden)]
+        published = await debezium_topics(engine, name, tables)
+        rejected = RejectedChanges(engine, name, erasure)
+        of_mirrors, unhandled = await rejected.topics()
+        seals = {topic: await seal(engine, topic) for topic in (*published, *unhandled)}
+        seals |= await rejected.forget_keys(self.masked_keys & erasure.hidden.keys())
+        seals |= {topic: await rejected.move_others(topic) for topic in of_mirrors}
+        if seals:
+            erasure = msgspec.structs.replace(erasure, unhandled=tuple(unhandled))
+            again = erasure.hidden if published else ()
+            await self._begin_erasing(erasure, erasure.seals | seals, again)
+        return bool(seals)
+
     async def _update(self, **changes: Any) -> None:
-        await self._store(msgspec.structs.replace(self._next, **changes))
+        async with self._storing:
+            await self._store(msgspec.structs.replace(self._next, **changes))
 
     async def _request(self, snapshots: NotedSnapshots, column_filter: ColumnFilter) -> None:
         names = self._next.snapshots
@@ -449,9 +530,8 @@ class ConnectorEdits:
         if record != self._stored:
             try:
                 await store(self._engine, DEFINITIONS, self._feed.name, as_json(record))
-            except Forbidden as error:
-                if self._stored is not None:  # the next start would trust the old definition
+            except Forbidden:
+                # The next start would trust the old definition, or miss an edit of the settings.
+                if self._stored is not None or record.definition.settings:
                     raise
-                if record.definition.settings:
-                    log.warning("Edits of feed %s cannot be noticed. %s", self._feed.name, error)
         self._stored = self._next = record

@@ -7,7 +7,7 @@ back, or if the settings accept the loss.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -162,13 +162,15 @@ def decide(
         released={*last.released},
     )
     _compare_sources(decision, old.source, new.source, may_start_over=may_start_over)
-    for table in _known_tables(old, new, catalog):
+    tables = _known_tables(old, new, catalog)
+    edits = {}
+    for table in tables:
         name = table.source.full_name
         was_chosen = old.source.captures(table.source)
         is_chosen = new.source.captures(table.source)
         matching = (config for key, config in configs.items() if is_table(table.source, [key]))
         before, now = (definition.selection_of(table.source) for definition in (old, new))
-        edit = _TableEdit(table, before, now, next(matching, CDCConfig()))
+        edit = edits[name] = _TableEdit(table, before, now, next(matching, CDCConfig()), last)
         if is_chosen and not was_chosen:
             decision.new_tables.append(name)
             decision.actions.append(f"capture {name}, and read its rows")
@@ -188,18 +190,30 @@ def decide(
                 f"The settings of {name} hide {listed(edit.hidden)}, but the table is not captured,"
                 " so its mirrors would keep the values. Capture it until they are erased."
             )
+    captured = (table.source for table in tables if new.source.captures(table.source))
+    if lost := only_in_history(new, captured, {*decision.archives, *decision.released}):
+        for name in [*decision.hidden]:
+            edits[name].weigh_erasure(decision, lost)
     for name, columns in decision.hidden.items():
         decision.actions.append(
             f"erase the earlier values of {listed(columns)} in {name}: read all tables again, and"
             " delete the feed's history once its readers have passed it"
         )
-    if decision.hidden:
-        decision.losses += (
-            f"the earlier changes of {name} for new readers, since its settings leave out snapshots"
-            for name, selection in new.settings
-            if not selection.has_snapshots
-        )
     return decision
+
+
+def only_in_history(
+    definition: ConnectorDefinition, captured: Iterable[ChangeSource], others: Iterable[str]
+) -> list[str]:
+    """Return the tables of which a feed has rows that no snapshot brings back.
+
+    others: those for which earlier settings are the reason.
+    """
+    selections = {table.full_name: definition.selection_of(table) for table in captured}
+    partial = (
+        name for name, it in selections.items() if not it.has_snapshots or not it.has_deletions
+    )
+    return sorted({*partial, *others})
 
 
 def inferred(new: ConnectorDefinition, catalog: Catalog) -> ConnectorDefinition:
@@ -289,7 +303,7 @@ class _TableEdit:
     """The effect of other settings on the rows of one captured table."""
 
     def __init__(
-        self, table: KnownTable, old: Selection, new: Selection, config: CDCConfig
+        self, table: KnownTable, old: Selection, new: Selection, config: CDCConfig, last: Decision
     ) -> None:
         self._table = table
         self._name = table.source.full_name
@@ -298,6 +312,8 @@ class _TableEdit:
         self._config = config
         self._edit = new.edit_since(old)
         self._is_kept = config.keep == self._edit
+        is_unused = self._name not in last.accepted
+        self._accepts_loss = config.accept_loss in (self._edit, is_unused or self._edit)
         self._is_revised = new.revision > old.revision and not self._is_kept
         # A higher revision stands for edits that no fingerprint shows.
         masks = [*new.mask_functions] if self._is_revised else new.edited_masks(old)
@@ -334,6 +350,22 @@ class _TableEdit:
         if hidden := self.hidden:
             decision.hidden[name] = hidden
 
+    def weigh_erasure(self, decision: Decision, tables: Sequence[str]) -> None:
+        """Let the settings choose between the erasure and the history of some tables."""
+        lost = f"the rows of {listed(tables)} that only the feed's history has"
+        if self._accepts_loss:
+            decision.accepted.add(self._name)
+            decision.losses.append(f"{lost}, for new readers")
+        elif self._is_kept:
+            del decision.hidden[self._name]
+        elif not decision.refusals:  # those about its mirrors have the same remedies
+            decision.refusals.append(
+                f"Erasing the earlier values of {listed(self.hidden)} in {self._name} would delete"
+                f" {lost}. Present readers get them first. To erase, set"
+                f" accept_loss={self._edit!r} in the settings of {self._name}. To leave the history"
+                f" with those values, set keep={self._edit!r}."
+            )
+
     def _refusal_of_version(self, decision: Decision) -> str:
         old, new = self._old, self._new
         if new.revision < old.revision:
@@ -368,9 +400,7 @@ class _TableEdit:
         leftovers = self._leftovers
         if lost and not leftovers and self._masks:
             leftovers = f"the earlier values of {listed(self._masks)} in those rows"
-        is_unused = name not in decision.accepted
-        accepts = self._config.accept_loss in (self._edit, is_unused or self._edit)
-        empties = bool(leftovers) and (not lost or accepts)
+        empties = bool(leftovers) and (not lost or self._accepts_loss)
         keep = f"To leave them as they are, set keep={self._edit!r}."
         if leftovers and not empties:
             text = (

@@ -2,7 +2,7 @@
 
 The feed is sealed, and all tables are read again, so that the records after the seal have every
 row. Once all readers have passed the seal, the nodes delete the records before it. Topics in
-Debezium's format follow in the same way.
+Debezium's format and dead letters follow in the same way.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.cdc.control_topic import OUTBOX_STARTS, newest
 from aegis_cluster.cdc.debezium.records import DebeziumFormat, topic_of
 from aegis_cluster.cdc.events import Operation
-from aegis_cluster.cdc.feed_log import TRY_S
-from aegis_cluster.cdc.names import is_table
+from aegis_cluster.cdc.feed_log import TRY_S, feed_if_any
+from aegis_cluster.cdc.names import captured_in, is_table, normalize_case
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.client.connection.coordinators import list_groups
 from aegis_cluster.client.connection.leaders import ask_partition
@@ -29,12 +29,16 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.events import ChangeSource
     from aegis_cluster.cdc.table_settings import TableSettings
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.schemas.catalog import Catalog
     from aegis_cluster.wire.messages.base import Request
 
 _NO_READERS: Final = {
     "node": "the files of node {}",
     "storage": "remote storage",
     "topic": "the topic {}",
+    "letters": "the letters in {0} to expire (when done: `aegis topic alter {0} --retention 1s`)",
+    "workers": "the state of {}",
+    "reader": "a subscription without a name in {}",
 }
 
 
@@ -44,11 +48,15 @@ class Erasure(msgspec.Struct, frozen=True):
     hidden: by table, the columns whose values it removes.
     seals: by topic, the offset of each partition before which it removes the records.
     copied_to: the offsets at which the feed has all rows again; empty until it has.
+    position: that of the source at the feed's seal.
+    unhandled: the sealed topics with dead letters that only their owners may delete.
     """
 
     hidden: dict[str, tuple[str, ...]]
     seals: dict[str, list[int]] = {}
     copied_to: list[int] = []
+    position: tuple[int, int] = (0, 0)
+    unhandled: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         return ", ".join(f"{', '.join(names)} in {table}" for table, names in self.hidden.items())
@@ -61,6 +69,33 @@ class Erasure(msgspec.Struct, frozen=True):
         before = {} if old is None else old.hidden
         both = {t: (*before.get(t, ()), *hidden.get(t, ())) for t in (*before, *hidden)}
         return cls({table: tuple(dict.fromkeys(names)) for table, names in both.items()})
+
+
+def dropped_columns(old: Catalog, new: Catalog) -> dict[str, list[str]]:
+    """Return the columns that tables with masks or `columns` have lost in the database."""
+    present = captured_in(new)
+    dropped = {}
+    for source, table in captured_in(old).items():
+        if table.hides and (now := present.get(source)):
+            there = (*(column.name for column in now.all_columns or now.columns), *now.hidden)
+            known = {normalize_case(source, name) for name in (*there, *table.hidden)}
+            if gone := [
+                c.name for c in table.columns if normalize_case(source, c.name) not in known
+            ]:
+                dropped[table.full_name] = gone
+    return dropped
+
+
+def with_masked_keys(catalog: Catalog, settings: TableSettings) -> set[str]:
+    """Return the tables that have a mask on a column of their key."""
+    return {
+        table.full_name
+        for source, table in captured_in(catalog).items()
+        if (config := settings.of(source))
+        and {normalize_case(source, name) for name in config.masks}.intersection(
+            normalize_case(source, name) for name in (*table.key, *table.record_key)
+        )
+    }
 
 
 async def tables_to_keep(engine: StreamingEngine, feed: str, settings: TableSettings) -> list[str]:
@@ -92,10 +127,19 @@ async def seal(engine: StreamingEngine, topic: str) -> list[int]:
 
 
 async def erase(
-    engine: StreamingEngine, topic: str, seals: Sequence[int], copied_to: Sequence[int]
+    engine: StreamingEngine,
+    topic: str,
+    seals: Sequence[int],
+    copied_to: Sequence[int],
+    *,
+    deletes: bool = True,
 ) -> list[Awaited]:
-    """Take the next steps, and return what they wait for; nothing once the records are gone."""
-    info = await engine.cluster.topic(topic, engine.deadline(None))
+    """Take the next steps, and return what they wait for; nothing once the records are gone.
+
+    deletes: False: wait until somebody else has deleted them.
+    """
+    if (info := await feed_if_any(engine, topic)) is None:
+        return []
 
     async def erase_partition(number: int) -> Sequence[Awaited]:
         log_id = info.partitions[number].log_id
@@ -103,6 +147,8 @@ async def erase(
             engine, topic, number, EraseLog(log_id, seals[number], copied_to[number])
         )
         if state.awaited == (Awaited("topic", topic),):  # all have read it, and it is no feed
+            if not deletes:
+                return [Awaited("letters", topic)]
             await _ask(engine, topic, number, DeleteRecords(log_id, seals[number]))
         return tuple(state.awaited)
 

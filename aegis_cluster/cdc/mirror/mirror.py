@@ -453,9 +453,10 @@ class Mirror(FeedFollower):
         is_passed = self._on_error != "stop" and classify(refusal) is ErrorCategory.ROW
         if not (is_passed or self._skips.has(bad)):
             raise SourceError(f"{bad} {how_to_skip(bad)}", skip=bad.id) from refusal
-        if self._on_error == "dead_letter":
-            await send_dead_letter(self._engine, self._dead_topic, record, bad)
-        await self._skips.record(bad)
+        topic = self._dead_topic if self._on_error == "dead_letter" else None
+        if topic is not None:
+            await send_dead_letter(self._engine, topic, record, bad)
+        await self._skips.record(bad, topic)
         await self._do(partial(self._apply, messages, is_skipped=True))
 
     def _apply(

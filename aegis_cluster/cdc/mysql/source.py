@@ -114,6 +114,9 @@ class MySQLSource(LogSource[MySQLReader]):
         """Return the highest first number of the changes before a place in the log."""
         return self._opened().first_number(LogPosition(file, offset))
 
+    def _table_of(self, chunk: Sequence[Any]) -> str:
+        return str(chunk[0])
+
     def probe(self, opened: ExitStack) -> MySQLInspector:
         """Open the database for a verification.
 

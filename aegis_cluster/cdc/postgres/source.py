@@ -176,6 +176,9 @@ class PostgresSource(LogSource[PostgresReader]):
             log.warning(dropped_slot_message(self._slot, have))
         return None
 
+    def _table_of(self, chunk: Sequence[Any]) -> str:
+        return ".".join(chunk[:2])
+
     def probe(self, opened: contextlib.ExitStack) -> PostgresInspector:
         """Open the database for a verification.
 

@@ -68,6 +68,17 @@ def _marks_in(points: Sequence[PartitionResumeState]) -> dict[int, list[Any]]:
     }
 
 
+def without_keys(batch: SourceBatch, tables: Collection[str]) -> SourceBatch:
+    """Return a batch whose mark has no key of these tables, which are then read from their
+    beginning after a crash."""
+    if batch.mark is None or not batch.changes or batch.changes[-1].source.table not in tables:
+        return batch
+    snapshot, number, *_ = msgpack.unpackb(batch.mark, unicode_errors="surrogateescape")
+    # With a position, it also replaces the mark of a partition that gets no row.
+    position = batch.changes[-1].position
+    return replace(batch, mark=_SnapshotChunk(snapshot, number, None).mark(), position=position)
+
+
 class Snapshots:
     """The snapshots that the log of one file has requested."""
 

@@ -61,7 +61,7 @@ from aegis_cluster.cdc.sqlite.schema import (
     SNAPSHOTS,
     log_columns,
 )
-from aegis_cluster.cdc.sqlite.snapshots import ConfirmToken, Snapshots
+from aegis_cluster.cdc.sqlite.snapshots import ConfirmToken, Snapshots, without_keys
 from aegis_cluster.cdc.sqlite.table_rows import (
     image_of,
     size_of,
@@ -184,6 +184,8 @@ class SQLiteSource(SourceThread["_Database"]):
         """See `Source.confirm`."""
         if isinstance(token, ConfirmToken):
             await self._run(lambda: self._opened().confirm(token, self.feed_positions))
+
+    without_keys = staticmethod(without_keys)
 
     async def snapshot(self, table: str) -> None:
         """See `Source.snapshot`."""

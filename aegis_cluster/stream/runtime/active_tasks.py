@@ -39,6 +39,7 @@ from aegis_cluster.stream.stores.state_queries import Answer
 from aegis_cluster.stream.tables.base import QueriedStep
 from aegis_cluster.stream.tables.planner import loaded_first
 from aegis_cluster.stream.views.workspace import Workspace, memory_of_each
+from aegis_cluster.wire.descriptions import FEED_KIND
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.stores.state_queries import StateQuery
     from aegis_cluster.wire.growth import Boundary
 
+SWEPT_MS: Final = 2_000
 GATHERED_RECORDS_MIN: Final = 1_000
 GATHER_MS: Final = 2_000
 QUIET_S: Final = 0.1
@@ -89,6 +91,9 @@ class ActiveTasks(dict[TopicPartition, Task]):
         """The loop's time at which each partition last had a record. Idle ones are missing."""
         self.read_at: dict[TopicPartition, float] = {}
         """The loop's time at which each partition's last batch was read."""
+        self._begun_at = self.engine.cluster.now()
+        self._settled_at: dict[TopicPartition, float] = {}
+        self._swept_at: dict[TopicPartition, float] = {}
 
     # ---- which tasks there are
 
@@ -309,6 +314,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
         await self.catalogs.give_for(task, new.offsets[-1] + 1, fetched)
         task.context.consistency.has_more = has_more or self.is_gathering(task, new.offsets[-1])
         await task.process(new, self.now_ms(), new.columns.appended_ms)
+        self._note_settled(task)
         # The fingerprint of the last batch later reveals a log that has diverged.
         task.last = Point(task.position, batch.columns.fingerprint)
         self.commit_cycle.absorbed += task.absorbed(len(new))
@@ -333,12 +339,33 @@ class ActiveTasks(dict[TopicPartition, Task]):
         """Let the tasks that have committed everything tidy and save their files."""
         for source, task in [*self.items()]:
             is_committed = source not in self.commit_cycle.changed and not task.state.changes
+            store = self.stores.get(source)
+            is_swept = is_committed and (store is None or store.sweep(self.now_ms()))
             if task.view_set and is_committed and not isinstance(task, BackfillTask):
                 await task.view_set.maintain(is_last=is_last)
                 if task.state.changes:
                     self.commit_cycle.add(task)
-            if is_committed and source in self.stores and not task.state.changes:
-                self.stores[source].rest(self.now_ms())
+            self._note_settled(task)
+            if is_swept and source in self._settled_at:
+                self._swept_at[source] = self._settled_at[source]
+
+    def _note_settled(self, task: Task) -> None:
+        if not (task.is_unsettled or task.rebuild.is_active):
+            self._settled_at[task.source] = self.engine.cluster.now()
+
+    @property
+    def swept_ms(self) -> int | None:
+        """For how long the state, its files and table sinks may have kept replaced values. It is
+        rounded up, so that reports seldom change. None: no erasure reaches its sources."""
+        topics = map(self.engine.cluster.metadata.topics.get, self.layout.topology.source_topics)
+        if not any(it and (it.settings.kind == FEED_KIND or it.settings.compacts) for it in topics):
+            return None
+        now = self.engine.cluster.now()
+        times = [self._swept_at.get(source, self._begun_at) for source in self.files.in_use]
+        if self.settings.standby_replicas:
+            times.append(max(self._begun_at, self.files.copied_at))
+        age_ms = round(1_000 * (now - min(times, default=now)))
+        return age_ms - age_ms % SWEPT_MS + SWEPT_MS
 
     @property
     def view_failures(self) -> dict[str, str]:

@@ -34,6 +34,7 @@ class StateFiles:
 
     in_use: the tasks that run here, or are being restored.
     restoring, standbys: the tasks that are being restored, and those with a standby copy here.
+    copied_at: when the last whole update of the standby copies has begun.
     """
 
     engine: StreamingEngine
@@ -43,6 +44,7 @@ class StateFiles:
     in_use: set[TopicPartition] = field(default_factory=set)
     restoring: dict[str, Progress] = field(default_factory=dict)
     standbys: set[str] = field(default_factory=set)
+    copied_at: float = 0.0
     _writing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def open(self, partition: TopicPartition) -> SqliteStore:
@@ -100,6 +102,7 @@ class StateFiles:
     async def keep_standbys(self, subscriber: Subscriber, replicas: int) -> None:
         """Keep standby copies up to date until cancelled."""
         while True:
+            begun_at = self.engine.cluster.now()
             with suppress(AegisError):  # the next round retries
                 for partition in await self._to_copy(subscriber, replicas):
                     async with self._writing:
@@ -107,6 +110,7 @@ class StateFiles:
                             store = await self._restored(partition)
                             store.close()
                             self.standbys.add(str(partition))
+                self.copied_at = begun_at
             await asyncio.sleep(COPY_S)
 
     async def _to_copy(self, subscriber: Subscriber, replicas: int) -> list[TopicPartition]:

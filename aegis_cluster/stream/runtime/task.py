@@ -458,14 +458,19 @@ class Task:
         )
 
     @property
+    def is_unsettled(self) -> bool:
+        """Whether it has changes that wait for a consistent point."""
+        feed = self.context.consistency
+        return not feed.is_settled and bool(feed.captured or not feed.tables)
+
+    @property
     def has_more_to_do(self) -> bool:
         """Whether it holds results back that do not wait for event time."""
         feed = self.context.consistency
-        is_unsettled = not feed.is_settled and (feed.captured or not feed.tables)
         is_busy = self.rebuild.is_active or (self.join_buffer and self.join_buffer.has_due)
         is_waiting = feed.is_in_snapshot or any(output.keys.is_waiting for output in self.outputs)
         is_waiting |= any(view.is_outdated or view.sinks_to_retry for view in self.views)
-        return bool(is_waiting or is_unsettled or is_busy or self.limit is not None)
+        return bool(is_waiting or self.is_unsettled or is_busy or self.limit is not None)
 
     @property
     def has_done_something(self) -> bool:

@@ -209,14 +209,15 @@ class StreamWorker(BackgroundActivity):
             if context.last_error is not None:
                 self._tasks.engine.session.reporter.error(self._subject, context.last_error)
                 context.last_error = None
+        report = replace(self._links, lag_ms=self._tasks.swept_ms)
         if outage := self._table_sinks.outage or self._tasks.database_sinks.outage:
-            return replace(self._links, state="waiting", problem=f"A sink is down: {outage.why}")
+            return replace(report, state="waiting", problem=f"A sink is down: {outage.why}")
         if self._paused:
-            return replace(self._links, problem="Its program has called pause().")
+            return replace(report, problem="Its program has called pause().")
         if failures := self._tasks.view_failures:
-            return replace(self._links, state="running", problem=" ".join(failures.values()))
+            return replace(report, state="running", problem=" ".join(failures.values()))
         return replace(
-            self._links, state="starting" if self.restoring or self._is_filling else "running"
+            report, state="starting" if self.restoring or self._is_filling else "running"
         )
 
     async def pause(self) -> None:

@@ -32,6 +32,7 @@ _FOLDERS_MAX: Final = 1_000
 _THIS_RUN: Final = uuid.uuid4().hex
 """Stands for the start of a machine that has no id for it. No earlier file is trusted there."""
 _REST_MS: Final = 1_000
+_SWEEP_MS: Final = 10_000
 _WRITE: Final = "INSERT OR REPLACE INTO state VALUES (?, ?)"
 _TOGETHER: Final = 2_000
 """The most rows of one statement. SQLite's limit for values may allow fewer (before 3.32: 999
@@ -104,8 +105,10 @@ class SqliteStore:
         self._committed_bytes = 0
         self._behind_bytes = behind_bytes
         self._in_transaction = False
-        self._resting = 0, 0
-        """The checkpoint that `rest` has last seen, and since when; 0 once the WAL is empty."""
+        self._resting = -1, 0
+        """The checkpoint that `sweep` has last seen, and since when."""
+        self._swept = -1, 0
+        """The checkpoint at which the WAL was last empty, and when."""
         self.checkpoint = self.deletions_seen_ms = self.fingerprint = 0
         try:
             owners.make_folders(path.parent)
@@ -332,15 +335,20 @@ class SqliteStore:
             self._note("known", known_ms)
         self._end()
 
-    def rest(self, now_ms: int) -> None:
-        """Once commits have paused, empty the WAL, where replaced values would stay."""
-        checkpoint, since_ms = self._resting
-        if checkpoint != self.checkpoint:
+    def sweep(self, now_ms: int) -> bool:
+        """Empty the WAL, where replaced values would stay, once commits pause or enough time has
+        passed. Returns whether the files are free of such values."""
+        if self._resting[0] != self.checkpoint:
             self._resting = self.checkpoint, now_ms
-        elif since_ms and now_ms - since_ms >= _REST_MS and not self._in_transaction:
+        checkpoint, swept_ms = self._swept
+        if checkpoint != self.checkpoint:
+            is_due = now_ms - self._resting[1] >= _REST_MS or now_ms - swept_ms >= _SWEEP_MS
+            if self._in_transaction or not is_due:
+                return False
             self._catch_up()
             self._reporting(self._database.execute, "PRAGMA wal_checkpoint(TRUNCATE)")
-            self._resting = checkpoint, 0
+        self._swept = self.checkpoint, now_ms
+        return True
 
     def _end(self) -> None:
         if self._in_transaction:

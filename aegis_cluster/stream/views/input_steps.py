@@ -72,6 +72,7 @@ class LoggedStep(Step):
         super().__init__(node, context)
         self._views = views
         self._is_prepared = False
+        self._last_described: CatalogTable | None = None
 
     @cached_property
     def log(self) -> InputLog:
@@ -138,6 +139,14 @@ class LoggedStep(Step):
     def _hides(self) -> bool:
         described = self._described()
         return described is not None and any(it.hides for it in described[0].parts(described[1]))
+
+    def note_hiding(self, *, is_empty: bool) -> None:
+        """Notice a new mask by the catalog, since a table without rows gets no snapshot."""
+        earlier, described = self._last_described, self._described()
+        self._last_described = table = described[1] if described else None
+        is_news = table != earlier and (is_empty or earlier is not None)
+        if is_news and self.log.end and self._hides:
+            self.log.header.has_hidden_values = True
 
     def _key_columns(self) -> tuple[str, ...]:
         described = self._described()

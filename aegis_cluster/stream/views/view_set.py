@@ -195,6 +195,7 @@ class ViewSet:
             await self._advance(given, log.end)
             self.updated_ms = self._context.now_ms()
         log.header.applied = log.header.end
+        given.note_hiding(is_empty=not table.size)
         if log.header.has_hidden_values:
             await self._drop_replaced(given)
         log.flush()

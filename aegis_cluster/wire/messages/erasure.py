@@ -28,7 +28,7 @@ class SealLog(Request[LogStart]):
 class Awaited(Message):
     """Something that an erasure waits for.
 
-    kind: that of a consumer, or else `node`, `storage` or `topic`.
+    kind: that of a consumer, or else `node`, `storage`, `topic` or `workers`.
     """
 
     kind: ShortText
@@ -49,24 +49,28 @@ class EraseLog(Request[ErasureState]):
 
     before: from `SealLog`.
     copied_to: the offset that mirrors, publishers and live tables have to reach.
+    passed: the processors through whose sinks the erasure has come to this log.
     """
 
     api = Api.LOG_ERASE
     log: Log
     before: Number
     copied_to: Number
+    passed: tuple[GroupName, ...] = ()
 
 
 class LogReader(Message):
     """A consumer, and the next offset that it needs.
 
-    writes: for a processor with live tables, the topics of its sinks; None for all others.
+    writes: for a processor, the topics of its sinks; None for all others.
+    swept_ms: the files of its workers have no value that was replaced longer ago than this.
     """
 
     kind: ShortText
     name: GroupName
     offset: Number
     writes: Topics | None = None
+    swept_ms: Number = 0
 
 
 class LogReaders(Message):

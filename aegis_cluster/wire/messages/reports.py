@@ -28,6 +28,8 @@ GROUP_BASED_KINDS: Final = ("group", "processor", "outbox", "debezium")
 """The kinds whose name is that of their consumer group. The others belong to their topic."""
 WRITERS: Final = ("schedule", "connector")
 """The kinds that write their topic. The others read it."""
+READER: Final = "reader"
+"""The kind of a feed's subscriptions without a name. Only erasures look at it."""
 ENDED: Final = ("stopped", "failed")
 SILENT: Final = "silent"
 
@@ -62,7 +64,7 @@ class Report(Message):
         cluster; None: not known yet.
     identity: the topic's id, which changes if the topic is deleted and created again.
     is_partial: it reads only these partitions.
-    lag_ms: how far a connector is behind its database.
+    lag_ms: how far a connector is behind its database, or a processor's files behind its state.
     due_ms: a schedule's next tick.
     commit_timeout_ms: how long it may work without a commit.
     """
