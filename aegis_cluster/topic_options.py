@@ -239,7 +239,35 @@ class TopicConfig(Options):
             "retention_ms": None if self.kind == EVENT_STORE else defaults.default_retention_ms,
             "max_message_bytes": defaults.max_message_bytes,
         }
-        return TopicSettings(kind=self.kind, **configured | self._given_settings())
+        settings = TopicSettings(kind=self.kind, **configured | self._given_settings())
+        self._check_local_limits(settings)
+        return settings
+
+    def check_change(self, name: str, before: TopicSettings) -> None:
+        """Raise `ConfigError` if a local limit would not do what it says in this topic."""
+        from aegis_cluster.wire.descriptions import settings_with
+
+        after = settings_with(before, self.changed_settings())
+        if after.is_tiered and before.was_tiered and not (before.is_tiered or self.remote_storage):
+            raise ConfigError(
+                f"Remote storage was turned off for topic {name!r}, and a local retention needs it."
+                ' Set remote_storage to "on" too.',
+                key="remote_storage",
+            )
+        self._check_local_limits(after)
+
+    def _check_local_limits(self, settings: TopicSettings) -> None:
+        for name in ("retention", "retention_bytes"):
+            declared = OPTIONS[name]
+            whole = getattr(settings, declared.setting)
+            local = self._given_settings().get(f"local_{declared.setting}")
+            if local is not None and whole is not None and local > whole:
+                raise ConfigError(
+                    f"local_{name} = {declared.text(local)} is above {name} ="
+                    f" {declared.text(whole)}, which also deletes the messages on the nodes. Raise"
+                    " that, or lower this.",
+                    key=f"local_{name}",
+                )
 
     def changed_settings(self) -> dict[str, Any]:
         """The options that are not None, as fields of `TopicSettings`, to alter a topic.

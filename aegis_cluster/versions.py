@@ -153,6 +153,7 @@ REMOTE_ENDS: Final = FormatFeature(
 LACKING_BACKUPS: Final = FormatFeature(
     "manifests of backups", "the records that remote storage had lost", 8, is_passed_over=True
 )
+KEY_NOTES: Final = FormatFeature("frames of a log", "the notes about keys that have moved", 8)
 RUNNING_STEPS: Final = FormatFeature("requests", "the steps that a workflow is running", 8)
 FULL_TOPICS: Final = FormatFeature("requests", "the notice that a topic is full of work", 8)
 OWN_MARKS: Final = FormatFeature(

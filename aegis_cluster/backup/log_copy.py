@@ -107,8 +107,9 @@ class LogCopy:
     def _lasting_runs(self, cut: LogCut) -> list[FrameRun]:
         runs = self.runs
         # Below `clean_to`, the cluster has compacted, and forgotten its aborted transactions.
-        if self.doubtful_from < cut.clean_to:
-            runs = [run for run in runs if run.end.offset <= self.doubtful_from]
+        doubtful_from = min(self.doubtful_from, cut.doubtful_from)
+        if doubtful_from < cut.clean_to:
+            runs = [run for run in runs if run.end.offset <= doubtful_from]
         short = len(list(itertools.takewhile(lambda run: run.size < RUN_BYTES, reversed(runs))))
         return runs[:-short] if short >= SHORT_RUNS_MAX else runs
 

@@ -44,6 +44,7 @@ from aegis_cluster.broker.maintenance.disks import Disks
 from aegis_cluster.broker.maintenance.erasure import Erasures
 from aegis_cluster.broker.maintenance.leadership import Leadership
 from aegis_cluster.broker.maintenance.liveness import Liveness
+from aegis_cluster.broker.maintenance.moved_tombstones import MovedTombstoneExpiry
 from aegis_cluster.broker.maintenance.producer_expiry import ProducerExpiry
 from aegis_cluster.broker.maintenance.replay_budget import ReplayBudget
 from aegis_cluster.broker.maintenance.retention import Retention
@@ -320,6 +321,7 @@ class Shard:
         self.scrub = Scrub(env)
         self.compaction = Compaction(env, self.events.removed)
         self.settling = CompactionAgreement(env, self.compaction)
+        MovedTombstoneExpiry(env, self.compaction)
         Erasures(env, self.compaction, remote_writers)
         ProducerExpiry(env)
         self.disks = Disks(env)  # the last to report, so that a full disk is the first problem

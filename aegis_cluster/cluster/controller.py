@@ -203,6 +203,27 @@ def alter_topic(
     check_counts(name, want, factor)
     if want > have or settings.cleanup != info.settings.cleanup:
         check_schemas_topic(name, want - have + 1, settings)  # release 0.2 allowed any shape
+    # Only the import itself names that setting.
+    is_importing = info.settings.is_importing and "is_importing" not in changes
+    check_partitions(info, want, is_importing=is_importing)
+    moved = () if replicas is None else resize(table, info, factor, down)
+    # `factors` has the former replication factors of topics that lost replicas in a recovery. A
+    # requested factor replaces that entry.
+    if replicas is not None and name in table.factors:
+        moved = moved or info.partitions
+    if settings == info.settings and want == have and not moved:
+        return None
+    added: tuple[PartitionInfo, ...] = ()
+    if want > have:
+        added = new_partitions(table, want - have, factor, down, moved or info.partitions)
+    return AlterTopic(name, settings, have if added else 0, _placements(added), _placements(moved))
+
+
+def check_partitions(info: TopicInfo, want: int, *, is_importing: bool) -> None:
+    """Raise `InvalidTopic` unless a topic may get this number of partitions."""
+    name = info.name
+    settings = info.settings
+    have = len(info.partitions)
     if want < have:
         raise InvalidTopic(
             f"Topic {name!r} has {have} partitions and cannot have fewer, {want}: a partition's"
@@ -210,8 +231,7 @@ def alter_topic(
             have=have,
             want=want,
         )
-    # Only the import itself names that setting.
-    if want > have and info.settings.is_importing and "is_importing" not in changes:
+    if want > have and is_importing:
         raise InvalidTopic(
             f"Topic {name!r} is being imported, and keeps the partitions that it has in Kafka. Add"
             " partitions there, or here after `aegis kafka cutover`.",
@@ -226,17 +246,6 @@ def alter_topic(
             have=have,
             want=want,
         )
-    moved = () if replicas is None else resize(table, info, factor, down)
-    # `factors` has the former replication factors of topics that lost replicas in a recovery. A
-    # requested factor replaces that entry.
-    if replicas is not None and name in table.factors:
-        moved = moved or info.partitions
-    if settings == info.settings and want == have and not moved:
-        return None
-    added: tuple[PartitionInfo, ...] = ()
-    if want > have:
-        added = new_partitions(table, want - have, factor, down, moved or info.partitions)
-    return AlterTopic(name, settings, have if added else 0, _placements(added), _placements(moved))
 
 
 def _placements(partitions: Sequence[PartitionInfo]) -> tuple[Placement, ...]:

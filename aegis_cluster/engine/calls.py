@@ -173,6 +173,8 @@ class EngineCalls:
         wanted = parse_options(TopicConfig, config, changes)
         if wanted == TopicConfig():
             raise Misuse("Nothing to alter was given; for example retention='1d'.")
+        if wanted.local_retention is not None or wanted.local_retention_bytes is not None:
+            wanted.check_change(name, (await self.describe_topic(name, timeout=timeout)).settings)
         await self.cluster.alter_topic(
             arguments.name(name),
             partitions=wanted.partitions,

@@ -1,9 +1,41 @@
 """Finds the keys of a grown topic that may have older records in another partition."""
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from aegis_cluster.wire.growth import Growth
+import msgpack
+
+from aegis_cluster.wire.growth import Boundary, Growth
+from aegis_cluster.wire.layout import Bytes
 from aegis_cluster.wire.partitioner import PARTITIONERS
+
+_NOTE: Final = "moved_keys"
+
+
+class KeyNote(NamedTuple):
+    """The annotation of a batch without records, by which compaction removes earlier records.
+
+    keys: their records below the offset go. Without any, the tombstones of moved keys below it hide
+        nothing anymore, and expire with this note.
+    """
+
+    below: int
+    keys: tuple[bytes, ...] = ()
+
+    def encode(self) -> bytes:
+        return bytes(msgpack.packb({_NOTE: self}))
+
+
+def key_note_in(annotation: Bytes) -> KeyNote | None:
+    values = msgpack.unpackb(annotation, use_list=False).get(_NOTE) if annotation else None
+    return None if values is None else KeyNote(*values)
+
+
+class MovedTombstones(NamedTuple):
+    """The keys of the tombstones below `end`, which may hide records before a boundary."""
+
+    boundary: Boundary
+    keys: tuple[bytes, ...]
+    end: int
 
 
 class MovedKeys(NamedTuple):

@@ -176,6 +176,7 @@ class Api(IntEnum):
     LOG_ERASE = 64
     LOG_READERS = 65
     LOG_ERASED = 66
+    DROP_KEYS = 67
 
     EVENT_APPEND = 70
     EVENT_READ = 71

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import CorruptRecord, invariant
-from aegis_cluster.wire.batch import compressed, decode_batch, with_header
+from aegis_cluster.wire.batch import compressed, decode_batch, encode_batch, with_header
 from aegis_cluster.wire.codec import codec as record_codec
 from aegis_cluster.wire.crc import crc32c
 from aegis_cluster.wire.layout import (
@@ -91,6 +91,15 @@ def _holds(batch: bytes, kept: Sequence[Record]) -> bool:
     except CorruptRecord:
         return False
     return decoded == list(kept)
+
+
+def without_records(offsets: int) -> bytes:
+    """Return a batch that takes so many offsets, and that readers step over."""
+    batch = encode_batch([(0, None, b"", [])])
+    wide = with_header(batch, batch_header(batch)._replace(last_offset_delta=offsets - 1))
+    emptied = with_records(wide, ())
+    assert emptied is not None
+    return emptied
 
 
 def check_kept(before: bytes, after: bytes) -> None:

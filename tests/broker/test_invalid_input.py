@@ -89,6 +89,7 @@ SHAPES: dict[Api, list[Any]] = {
     Api.IMPORT_BATCHES: [1, 0, None],
     Api.FENCE_PARTITIONS: [0, [1]],
     Api.COMPACTED: [1, "incarnation-1", 5],
+    Api.DROP_KEYS: [1, 5, [b"key"]],
     Api.FINALIZE: ["a time with its zone"],
     Api.USER_SET: [["ann", [["SCRAM-SHA-256", bytes(16), 4_096, bytes(32), bytes(32)]]], False],
     Api.RULES_CHANGE: [[["User:ann", "allow", "read", "topic", "t", "literal", "*"]], []],

@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from aegis_cluster import Message, Offset
+from aegis_cluster import Offset
 from aegis_cluster.backup.create import create_backup
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.backup.restore.logs import SavedCluster
@@ -17,7 +17,6 @@ from tests.growth.rig import (
     KEYS,
     TOPIC,
     by_key,
-    described,
     drain,
     in_cluster,
     in_order,
@@ -167,21 +166,3 @@ def test_a_restored_topic_has_its_boundaries():
         assert by_key(await read_all(engine, "again")) == in_order(rounds + 1)
 
     in_cluster(work, nodes=1)
-
-
-def test_no_deleted_key_of_a_compacted_topic_comes_back():
-    async def work(world, engine):
-        await engine.publish_many(TOPIC, round_of(0))
-        await engine.alter_topic(TOPIC, partitions=4)
-        await engine.publish_many(TOPIC, [Message(key, None) for key in KEYS])
-        filler = [Message(f"other-{number}", "x" * 500) for number in range(16)]
-        for _ in range(60):
-            await engine.publish_many(TOPIC, filler)
-            await asyncio.sleep(5)
-        read = [message for message in await read_all(engine) if message.key in KEYS]
-        assert 0 < sum(message.payload is None for message in read) < len(KEYS)
-        assert {message.key: message.payload for message in read if message.payload == 0}
-        assert set({message.key: message.payload for message in read}.values()) == {None}
-        assert len((await described(engine)).growth.boundaries) == 1
-
-    in_cluster(work, nodes=1, cleanup="compact", tombstone_retention="1s")

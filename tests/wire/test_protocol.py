@@ -214,7 +214,7 @@ def test_api_numbers_never_change() -> None:
     later |= {"FIX_PARTITIONER": 23, "CHANGE_TOPICS": 24}
     later |= {"FENCE_PARTITIONS": 29, "IMPORT_BATCHES": 191}
     later |= {"COMPACTED": 19, "USER_SET": 25, "USER_REMOVE": 26, "USER_LIST": 27}
-    later |= {"RELAY": 28}
+    later |= {"RELAY": 28, "DROP_KEYS": 67}
     moves = "NODE_CHANGE REBALANCE MOVES REASSIGN MOVES_LIMIT ELECT HELD"
     later |= {name: 130 + at for at, name in enumerate(moves.split())}
     later |= {"SURVEY": 140, "RECOVER": 141, "TRANSACTION_FATES": 142, "TRANSACTION_OWNER": 143}

@@ -25,6 +25,7 @@ from aegis_cluster.cluster.metadata import Command, NoteFailedBackup, SetLastBac
 from aegis_cluster.errors import Corruption, NotReady, StorageFailed, Throttled
 from aegis_cluster.ids import METADATA_LOG, LogId, LogIndex
 from aegis_cluster.limits import MIB
+from aegis_cluster.wire.growth import end_of
 from aegis_cluster.wire.messages.backups import (
     CutFrames,
     CutLogs,
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.snapshots import SnapshotTransferHeader
     from aegis_cluster.broker.tiering.reads import RemoteReads
     from aegis_cluster.storage.types import LogPoint, ReadResult
+    from aegis_cluster.wire.descriptions import TopicInfo
 
 PIN_MS = 15_000
 """A pin ends if it is not renewed for this time."""
@@ -221,7 +223,7 @@ class Backups:
             pin.trusted[log_id] = (partition, self._installs(log_id), partition.applied)
             if partition.is_ready_leader:
                 try:
-                    cut.led.append(_cut_of(partition))
+                    cut.led.append(_cut_of(partition, env.topic_of(log_id)))
                     pin.states[log_id] = _CapturedState(*partition.capture())
                 except Corruption as error:
                     partition.integrity.record_corruption(error)
@@ -303,10 +305,15 @@ def _cut_begin(partition: Partition) -> LogPoint:
     return min(next(kept, partition.log.begin), partition.log.begin)
 
 
-def _cut_of(partition: Partition) -> LogCut:
+def _cut_of(partition: Partition, topic: TopicInfo | None) -> LogCut:
     """Describe a log up to its applied index: no client has seen more. Raises `Corruption`."""
     end = partition.log.point_at(partition.applied)
     aborted = (transaction.first for transaction in partition.state.producers.aborted)
+    # A moved key's tombstone goes once its value here has, so an earlier copy of that is stale.
+    has_moved_keys = topic is not None and any(
+        end_of(boundary, partition.name.partition) for boundary in topic.growth.boundaries
+    )
+    is_stale = has_moved_keys and partition.settled.clean_to > 0
     return LogCut(
         log=partition.log_id,
         topic=partition.name.topic,
@@ -320,5 +327,5 @@ def _cut_of(partition: Partition) -> LogCut:
         clean_to=partition.settled.clean_to,
         expired_to=partition.settled.expired_to,
         # From here on, records may belong to open or aborted transactions.
-        doubtful_from=min([partition.last_stable_offset, *aborted]),
+        doubtful_from=0 if is_stale else min([partition.last_stable_offset, *aborted]),
     )

@@ -48,6 +48,7 @@ from aegis_cluster.limits import COMPACTION_MEMORY_BYTES, INDEX_INTERVAL_BYTES
 from aegis_cluster.storage.compaction.job import CompactionJob, CompactionResult, ShrinkSettings
 from aegis_cluster.storage.compaction.replaced import BYTES_OF_A_RECORD
 from aegis_cluster.storage.compaction.segments import segments_of
+from aegis_cluster.versions import KEY_NOTES, supports_feature
 from aegis_cluster.wire.kafka_configs import (
     COMPACTION_LAG_MS,
     DIRTY_RATIO,
@@ -65,6 +66,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.log.segment import Segment
     from aegis_cluster.storage.store import ShardStore
     from aegis_cluster.wire.descriptions import TopicSettings
+    from aegis_cluster.wire.moved_keys import MovedTombstones
 
 EVERY_MS = 2_000
 AGAIN_MS: Final = 60_000
@@ -317,6 +319,14 @@ class Compaction:
             if partition is not None and (last := self.last_pass(partition)) is not None:
                 yield partition, last
 
+    def moved_tombstones(self) -> Iterator[tuple[Partition, MovedTombstones]]:
+        """Yield the partitions that are led here, and whose last pass has found some."""
+        for log_id, state in self._states.items():
+            moved = state.last.moved if state.last else None
+            partition = self._env.partitions.get(log_id) if moved else None
+            if moved and partition and partition.is_ready_leader and self.last_pass(partition):
+                yield partition, moved
+
     def wanted(self, partition: Partition, offset: RecordOffset) -> RecordOffset:
         """Make a pass up to `offset` due. Returns how far the replica is compacted already."""
         last = self.last_pass(partition)
@@ -442,6 +452,7 @@ class Compaction:
             clean_to=RecordOffset(0) if scavenges else self._state(partition).clean_to,
             tombstones_to=settled.expired_to if knows_growth else RecordOffset(0),
             moved_keys=moved_keys,
+            reports_moved=knows_growth and supports_feature(KEY_NOTES, self._env.metadata.release),
             records_max=max(COMPACTION_MEMORY_BYTES, self._usable_space(partition))
             // 2
             // BYTES_OF_A_RECORD,
@@ -607,6 +618,7 @@ class Compaction:
             under_way.settled,
             end.index,
             now_ms,
+            result.moved,
         )
         state.passes += 1
         log.info(

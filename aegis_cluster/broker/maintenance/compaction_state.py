@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.settled import CleanPoint
     from aegis_cluster.storage.compaction.job import SegmentSpec
     from aegis_cluster.wire.descriptions import TopicSettings
+    from aegis_cluster.wire.moved_keys import MovedTombstones
 
 UNSETTLED_SHARE: Final = 10
 """A pass is due if the transaction markers and gaps (placeholders for removed frames) that were
@@ -43,6 +44,7 @@ class LastPass(NamedTuple):
     """The end of the segments that it could rewrite."""
     at_ms: int
     """When the pass ended, on the shard's clock."""
+    moved: MovedTombstones | None = None
 
 
 @dataclass(slots=True)

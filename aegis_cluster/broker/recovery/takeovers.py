@@ -25,9 +25,8 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import is_leap
 from aegis_cluster.limits import RECOVERY_SKIP_MAX
 from aegis_cluster.storage.objects.log_objects import folder_of
-from aegis_cluster.wire.batch import batch_header, encode_batch, with_header
 from aegis_cluster.wire.markers import encode_marker
-from aegis_cluster.wire.rewrite import with_records
+from aegis_cluster.wire.rewrite import without_records
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -166,14 +165,6 @@ def _take_over(partition: Partition, recovery: Recovery, markers: Sequence[Marke
         end,
         end + skipped + len(markers),
     )
-    batches = [(_without_records(count), count) for count in counts]
+    batches = [(without_records(count), count) for count in counts]
     batches += [(encode_marker(marker, partition.time.wall_ms()), 1) for marker in markers]
     partition.take_over(recovery.term, batches)
-
-
-def _without_records(offsets: int) -> bytes:
-    batch = encode_batch([(0, None, b"", [])])
-    wide = with_header(batch, batch_header(batch)._replace(last_offset_delta=offsets - 1))
-    emptied = with_records(wide, ())
-    assert emptied is not None
-    return emptied

@@ -21,7 +21,7 @@ from aegis_cluster.errors import NotReady
 from aegis_cluster.topic_options import OPTIONS, TOPIC_KIND, TopicOption, Unit, settings_in_words
 
 if TYPE_CHECKING:
-    from aegis_cluster import StreamingEngine
+    from aegis_cluster import StreamingEngine, TopicConfig
 
 
 @click.group()
@@ -179,6 +179,8 @@ async def alter(
     config = TopicConfig(**settings)
     if config == TopicConfig():
         raise click.UsageError("Name a setting to change, for example --retention 1d.")
+    if dry_run:
+        await _check_change(engine, name, config)
     effects = await _effects(engine, name, config.partitions, config.partitioner)
     note(*effects)
     if (dry_run or not yes) and (lost := await losses.of_altering(engine, name, config)):
@@ -191,6 +193,22 @@ async def alter(
         await engine.alter_topic(name, config)
     result, text = _done(name, "unchanged" if dry_run else "altered")
     return {**result, "effects": effects} if effects else result, text
+
+
+async def _check_change(engine: StreamingEngine, name: str, config: TopicConfig) -> None:
+    """Raise what the change would, as far as the topic alone decides that."""
+    from aegis_cluster.cluster.controller import check_partitions
+    from aegis_cluster.wire.descriptions import settings_with
+    from aegis_cluster.wire.topic_rules import check_counts, check_settings
+
+    await engine.describe_topic(name)
+    info = engine.cluster.metadata.topic(name)
+    config.check_change(name, info.settings)
+    settings = settings_with(info.settings, config.changed_settings())
+    check_settings(name, settings)
+    partitions = config.partitions or len(info.partitions)
+    check_counts(name, partitions, config.replication_factor or info.replication_factor)
+    check_partitions(info, partitions, is_importing=info.settings.is_importing)
 
 
 async def _effects(

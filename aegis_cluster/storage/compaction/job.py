@@ -21,7 +21,7 @@ from aegis_cluster.storage.types import (  # noqa: TC001 - msgspec reads types
     RunRef,
     SegmentHeader,
 )
-from aegis_cluster.wire.moved_keys import MovedKeys  # noqa: TC001 - msgspec reads it
+from aegis_cluster.wire.moved_keys import MovedKeys, MovedTombstones  # noqa: TC001 - for msgspec
 
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk
@@ -92,7 +92,10 @@ class CompactionJob:
     shrink_settings: ShrinkSettings | None = None
     """The rules for gaps; None while the cluster may go back to a release that knows no gaps."""
     moved_keys: MovedKeys | None = None
-    """Set for a topic that has grown. Their tombstones stay, or older values would come back."""
+    """Set for a topic that has grown. Their tombstones stay until a note releases them, or older
+    values would come back."""
+    reports_moved: bool = False
+    """Whether the result is to have such tombstones."""
 
     @property
     def suffix(self) -> str:
@@ -130,6 +133,8 @@ class CompactionResult:
     keys: int
     last_tombstone: int | None = None
     """The offset of the newest null value that was kept for now."""
+    moved: MovedTombstones | None = None
+    """The oldest tombstones of moved keys that no note has released."""
     unsettled_bytes: int = 0
     """The size of the transaction markers and gaps that were kept for other replicas."""
     removed_events: dict[str, tuple[int, int]] = field(default_factory=dict)

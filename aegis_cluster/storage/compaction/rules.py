@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.files.runs import SortedRun
     from aegis_cluster.wire.frame import FrameHeader
     from aegis_cluster.wire.layout import BatchHeader, Bytes
+    from aegis_cluster.wire.moved_keys import MovedTombstones
     from aegis_cluster.wire.records import Record
 
 
@@ -60,6 +61,13 @@ class CompactionRule:
     ) -> list[Record]:
         """Return the records of a batch to keep, in order."""
         raise NotImplementedError
+
+    def keeps_note(self, batch: BatchHeader, annotation: Bytes) -> bool:
+        """Whether a batch without records stays for its annotation."""
+        return False
+
+    def moved_tombstones(self) -> MovedTombstones | None:
+        return None
 
 
 @dataclass(slots=True, kw_only=True)

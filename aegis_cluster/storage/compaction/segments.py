@@ -8,7 +8,8 @@ set. One compaction reads the closed segments twice: first to find the replaced 
 place (`put_compacted`).
 
 The rules it protects: an offset never changes. A record is removed only if a later one with its key
-is kept, its transaction was aborted, or it is an expired tombstone that hides no older record.
+is kept, here or by a note from another partition, its transaction was aborted, or it is an expired
+tombstone that hides no older record.
 Records without a key and batches that cannot be decoded stay. Records from the start of the first
 open transaction on are not changed.
 """
@@ -17,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final
@@ -47,6 +48,7 @@ from aegis_cluster.wire.frame import (
     rewrite_frame,
 )
 from aegis_cluster.wire.layout import batch_header
+from aegis_cluster.wire.moved_keys import KeyNote, MovedTombstones, key_note_in
 from aegis_cluster.wire.rewrite import check_kept, with_records
 
 if TYPE_CHECKING:
@@ -59,6 +61,8 @@ if TYPE_CHECKING:
 
 _ALWAYS_STAY: Final = (FrameKind.MEMBERSHIP, FrameKind.LOG_START)
 """Replicas learn these from the log itself, and not from a snapshot."""
+MOVED_BYTES_MAX = 512 * 1024
+"""About the most keys of moved tombstones that one pass reports. They have to fit in a frame."""
 
 
 def segments_of(log: PartitionLog, upto: LogIndex, below: RecordOffset) -> tuple[SegmentSpec, ...]:
@@ -102,6 +106,7 @@ def _compact(disk: Disk, job: CompactionJob) -> CompactionResult:
         end,
         replaced.keys,
         last_tombstone=rule.last_tombstone,
+        moved=rule.moved_tombstones(),
         unsettled_bytes=rewriting.unsettled_bytes,
         removed_events=rule.removed_events if job.shrink_settings else {},
     )
@@ -148,6 +153,8 @@ def _keys(disk: Disk, job: CompactionJob, rule: _Compacting) -> Batches:
                     return
                 new_records += batch.count
                 rule.end = RecordOffset(batch.base_offset + batch.last_offset_delta + 1)
+            if batch.count == 0 and (note := key_note_in(frame_annotation(frame, header))):
+                new_records += rule.add_note(note, batch.base_offset)
             if not (batch.is_control or batch.count == 0 or rule.decided.is_aborted(batch)):
                 try:
                     columns = decode_columns(payload)
@@ -164,6 +171,34 @@ class _Compacting(CompactionRule):
 
     job: CompactionJob
     replaced: SupersededRecords
+    _dropped: dict[bytes | None, int] = field(default_factory=dict)
+    """By key, the offset below which a tombstone in another partition replaces its records."""
+    _released_to: int = 0
+    _expired_to: int = 0
+    """The tombstones of moved keys below these offsets are released, and may go."""
+    _moved: list[bytes] = field(default_factory=list)
+    _moved_bytes: int = 0
+    _moved_end: int = 0
+
+    def add_note(self, note: KeyNote, offset: int) -> int:
+        """Take a note into account, and return the number of keys that this has added."""
+        if not note.keys:
+            self._released_to = max(self._released_to, note.below)
+            if offset < self.job.tombstones_to:
+                self._expired_to = max(self._expired_to, note.below)
+        if offset < self.job.clean_to:  # an earlier pass has removed its records
+            return 0
+        for key in note.keys:
+            self._dropped[key] = max(note.below, self._dropped.get(key, 0))
+        return len(note.keys)
+
+    def keeps_note(self, batch: BatchHeader, annotation: Bytes) -> bool:
+        """A note stays as a tombstone does, because a replica that is behind needs it."""
+        offset = batch.base_offset
+        if key_note_in(annotation) is None or (offset < self.end and self._has_expired(offset)):
+            return False
+        self.last_tombstone = offset
+        return True
 
     def kept(
         self, header: FrameHeader, batch: BatchHeader, records: list[Record], _: Bytes
@@ -172,10 +207,37 @@ class _Compacting(CompactionRule):
             return records
         replaced = self.replaced.around(records[0].offset)
         kept = [r for r in records if r.offset not in replaced and not self._may_go(r)]
+        if self._dropped:
+            kept = [r for r in kept if r.offset >= self._dropped.get(r.key, 0)]
         for record in kept:
             if self._is_expiring_tombstone(record):
                 self.last_tombstone = record.offset
+            elif record.value is None and record.key is not None:
+                self._add_moved(record.key, record.offset)
         return kept
+
+    def _add_moved(self, key: bytes, offset: int) -> None:
+        """Collect the first tombstones that are not released, as far as they share a boundary."""
+        is_wanted = self.job.reports_moved and self._released_to <= offset < self.end
+        if not is_wanted or self._moved_bytes >= MOVED_BYTES_MAX:
+            return
+        if not self._moved or self._generation_of(offset) == self._generation_of(
+            self._moved_end - 1
+        ):
+            self._moved.append(key)
+            self._moved_bytes += len(key) + 8
+            self._moved_end = offset + 1
+
+    def _generation_of(self, offset: int) -> int:
+        moved = self.job.moved_keys
+        return 0 if moved is None else moved.growth.generation_of(moved.partition, offset)
+
+    def moved_tombstones(self) -> MovedTombstones | None:
+        if self.job.moved_keys is None or not self._moved:
+            return None
+        boundaries = self.job.moved_keys.growth.boundaries
+        boundary = boundaries[self._generation_of(self._moved_end - 1) - 1]
+        return MovedTombstones(boundary, tuple(self._moved), self._moved_end)
 
     def _may_go(self, record: Record) -> bool:
         if record.value is not None or record.offset >= self.end:
@@ -186,7 +248,9 @@ class _Compacting(CompactionRule):
         if record.value is not None or record.key is None:
             return False
         moved = self.job.moved_keys
-        return moved is None or not moved.may_have_moved(record.key, record.offset)
+        if moved is None or record.offset < self._expired_to:
+            return True
+        return not moved.may_have_moved(record.key, record.offset)
 
     def _has_expired(self, offset: int) -> bool:
         """Whether a tombstone may go. The last record stays, so that readers reach the end."""
@@ -312,6 +376,8 @@ class _Rewriting:
         batch = batch_header(frame_payload(frame, header))
         if batch.is_control:
             return frame if self._keeps_marker(batch) or not may_go else None, 0
+        if batch.count == 0 and self._rule.keeps_note(batch, frame_annotation(frame, header)):
+            return frame, 0
         kept = self._kept(header, batch, frame)
         if kept is None or kept:
             if batch.is_transactional:

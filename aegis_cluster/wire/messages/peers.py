@@ -137,6 +137,22 @@ class KeySample(Message):
     has_remote: bool
 
 
+class KeysDropped(Message):
+    """end: an offset after the note. clean_to: how far all replicas are compacted."""
+
+    end: Number
+    clean_to: Number
+
+
+class DropKeys(Request[KeysDropped]):
+    """Let compaction remove the records of these keys below an offset. Without keys, only ask."""
+
+    api = Api.DROP_KEYS
+    log: Log
+    below: Number
+    keys: tuple[bytes, ...]
+
+
 class Fenced(Message):
     """The result of `FencePartitions` for one partition.
 

@@ -10,7 +10,7 @@ from aegis_cluster import Offset
 from aegis_cluster.broker.maintenance import retention
 from aegis_cluster.broker.tiering import planning, writers
 from aegis_cluster.client.connection.leaders import ask_partition
-from aegis_cluster.errors import AegisError, InvalidTopic
+from aegis_cluster.errors import AegisError, ConfigError, InvalidTopic
 from aegis_cluster.testing import simulated
 from aegis_cluster.testing.simulator.object_store import SimulatedStore, StoreFaults
 from aegis_cluster.testing.simulator.scheduler import SECOND
@@ -312,3 +312,15 @@ def test_a_topic_with_remote_records_is_never_compacted(cluster):
 def test_a_cluster_without_remote_storage_refuses_it():
     with simulated() as world, pytest.raises(InvalidTopic, match="cluster up --remote-storage"):
         SimulatedBroker(world).engine.create_topic(TOPIC, local_retention="1d")
+
+
+def test_a_local_limit_that_would_not_do_what_it_says_is_refused(cluster):
+    with pytest.raises(ConfigError, match="local_retention = 30d is above retention = 7d"):
+        cluster.engine.create_topic(TOPIC, local_retention="30d")
+    cluster.engine.create_topic(TOPIC, local_retention="7d", retention_bytes="1GB")
+    with pytest.raises(ConfigError, match="is above retention_bytes"):
+        cluster.engine.alter_topic(TOPIC, local_retention_bytes="2GB")
+    cluster.engine.alter_topic(TOPIC, retention="1d", remote_storage="off")
+    with pytest.raises(ConfigError, match="was turned off"):
+        cluster.engine.alter_topic(TOPIC, local_retention="1h")
+    cluster.engine.alter_topic(TOPIC, local_retention="1h", remote_storage="on")
