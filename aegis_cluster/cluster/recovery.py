@@ -126,7 +126,8 @@ def new_start(
             if not left:
                 last = table.recoveries.get(log_id)
                 term = Term((last.term if last else 0) + TERM_LEAP)
-                skip = 0 if is_internal_topic(name) else RECOVERY_SKIP_EMPTY
+                keeps_offsets = is_internal_topic(name) or topic.settings.is_importing
+                skip = 0 if keeps_offsets else RECOVERY_SKIP_EMPTY
                 first = RecordOffset(skip + (last.next_offset if last else 0))
                 orphans.append(Choice(log_id, me, term, first, may_lose=True))
     apply(Recover((), tuple(moved)))

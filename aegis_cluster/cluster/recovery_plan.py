@@ -281,7 +281,9 @@ def _add(
     reached = max(survivors.positions[log_id], last.next_offset if last else 0)
     reached = max([reached, *(each.end_offset for _, each in held if each.is_incomplete)])
     first = reached if end < reached <= end + RECOVERY_SKIP_MAX else end
-    if may_lose and not is_internal_topic(name.topic):
+    if table.topics[name.topic].settings.is_importing:
+        first = end  # the import copies the same records to the same offsets again
+    elif may_lose and not is_internal_topic(name.topic):
         least = RECOVERY_SKIP_EMPTY if is_empty else RECOVERY_SKIP
         first = min(first + max(wishes.skip, least), end + RECOVERY_SKIP_MAX)
     choice = Choice(log_id, member, term, RecordOffset(first), may_lose)

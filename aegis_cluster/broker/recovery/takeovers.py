@@ -79,6 +79,8 @@ class Takeovers:
             partition = env.partitions.get(log_id)
             if partition is None:
                 continue
+            if (topic := env.topic_of(log_id)) is not None and topic.settings.is_importing:
+                partition.highest_requested_offset = 0  # these offsets get the same records again
             may_act = may_take_over and self._metadata.is_fresh
             is_due = may_act and self._is_due(partition, recovery)
             if is_due and not self._may_have_history(recovery):

@@ -520,6 +520,8 @@ class Fetcher:
                 batch = batch_header(frame_payload(frames, header, position))
                 if known_to is not None and batch.base_offset >= known_to:
                     frames = frames[:position]
+                    # The batch for a gap of billions of offsets has only its last ones.
+                    cursor.fetch_offset = max(cursor.fetch_offset, known_to)
                     break
                 cursor.fetch_offset = batch.base_offset + batch.last_offset_delta + 1
                 if header.annotation_size and not batch.attributes & CONTROL_BIT:
