@@ -16,18 +16,18 @@ from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import Corruption, OffsetOutOfRange, TopicNotFound
 from aegis_cluster.storage.objects import log_objects
 from aegis_cluster.testing.load.workload import Workload
-from aegis_cluster.testing.plan import draw_plan
+from aegis_cluster.testing.plan import Plan, draw_plan
 from aegis_cluster.testing.simulation import Simulation
 from aegis_cluster.testing.simulator.object_store import SimulatedStore, StoreFaults
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
 from chaos.delayed_messages import patiently
+from chaos.tiering_watch import TieringWatch, listed_names
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
 
     from aegis_cluster import ReceivedMessage, StreamingEngine
     from aegis_cluster.broker.replica.partition import Partition
-    from aegis_cluster.storage.objects.log_objects import RemoteObject
     from aegis_cluster.testing.report import Report
     from aegis_cluster.testing.simulator.node import SimulatedNode
 
@@ -54,15 +54,6 @@ STORE_FAULTS: Final = (
 
 class Aborts(Exception):
     """Ends a transaction on purpose."""
-
-
-def listed_names(store: SimulatedStore, objects: Iterable[RemoteObject]) -> Iterator[str]:
-    """Yield the names of these objects, and of all in their pages."""
-    for stored in objects:
-        yield stored.name
-        if stored.level and stored.name in store.files:
-            page = log_objects.decode_index(store.files[stored.name][0], stored.name)
-            yield from listed_names(store, page.objects)
 
 
 def leaders(nodes: Iterable[SimulatedNode], *topics: str) -> list[Partition]:
@@ -275,14 +266,20 @@ class Tiering(Workload):
 class TieringSimulation(Simulation):
     workload_kinds = {"tiering": Tiering}  # noqa: RUF012 - as in the base class
 
-    def bootstrap(self) -> None:
+    def __init__(self, seed: int, plan: Plan) -> None:
+        super().__init__(seed, plan)
         workload = self.workloads["tiering"]
         assert isinstance(workload, Tiering)
         workload.store = SimulatedStore(self.scheduler, random.Random(f"store {self.seed}"))
         workload.nodes = self.nodes
         for node in self.nodes:
             node.remote_storage = workload.store
-        super().bootstrap()
+        watch = TieringWatch(workload.store, workload.report_violation, self._is_lasting)
+        workload.knobs = (*TINY_OBJECTS, *watch.knobs())
+
+    def _is_lasting(self, log_id: Any) -> bool:
+        replicas = filter(None, (node.partition(log_id) for node in self.nodes))
+        return any(replica.name.topic in (KEPT, EXPIRING) for replica in replicas)
 
 
 def run_seed(seed: int) -> Report:

@@ -7,7 +7,8 @@ from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.testing.simulator.object_store import SimulatedStore
 from aegis_cluster.wire.messages.records import REMOTE_PROBLEM
 from chaos.restore.shop import records
-from chaos.tiering import Aborts, leaders, listed_names
+from chaos.tiering import Aborts, leaders
+from chaos.tiering_watch import listed_names
 from tests.kafka.simulated_broker import SimulatedBroker
 
 TOPIC = "orders"
