@@ -38,6 +38,7 @@ from chaos.backups import simulation as backups
 from chaos.bootstrap import copies as copied_disks
 from chaos.bootstrap import run as bootstrap
 from chaos.gateways import simulation as gateways
+from chaos.life import run as life
 from chaos.recovery import run as recovery
 from chaos.restore import run as restore
 from chaos.restore import workflows as restored_workflows
@@ -125,6 +126,7 @@ WORKLOADS: Final[dict[str, Row]] = {
     "partial_failures": Row(15, reporting(lambda seed: partial_failures.Run(seed).play())),
     "acls": Row(5, _of_tests("tests.security.acl.test_simulated:faults_of")),
     "fetch_sessions": Row(5, _of_tests("tests.chaos.test_fetch_sessions:problems_of")),
+    "life": Row(10, reporting(life.problems_of), seconds_max=300),
     "application": Row(10, reporting(application.problems_of), seconds_max=300),
     "old_age": Row(1, _old_age, seconds_max=1_200, obstacle=_compiled),
 }

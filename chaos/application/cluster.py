@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
     from aegis_cluster import ReceivedMessage
     from aegis_cluster.testing.simulator.node import SimulatedNode
+    from aegis_cluster.testing.simulator.object_store import SimulatedStore
     from aegis_cluster.testing.simulator.program import Program
 
 T = TypeVar("T")
@@ -45,15 +46,24 @@ FOR_SPEED: Final = ((controller, "INTERNAL_PARTITIONS", 1), (compaction, "EVERY_
 class Cluster(Users):
     """engine: the administrator's, whose calls `run` carries out."""
 
+    store: SimulatedStore | None = None
+
     @contextmanager
     def running(self, seed: int, nodes: int) -> Iterator[None]:
         with self.with_keys(), patched(FOR_SPEED):
             self.world = World(seed, nodes=nodes)
+            self.equip(self.world)
             try:
                 self._connect()
                 yield
             finally:
                 self.world.close()
+
+    def equip(self, world: World) -> None:
+        """Give the nodes of a new world what they need beside the usual."""
+
+    def equip_node(self, node: SimulatedNode) -> None:
+        """The same for a node that is added."""
 
     def _connect(self) -> None:
         self.until("the cluster has formed", self.is_whole)
@@ -142,14 +152,15 @@ class Cluster(Users):
 
         self.run(admit())
         self.world.nodes.append(node)
+        self.equip_node(node)
         node.start()
 
-    def back_up(self, user: str) -> MemoryArchive:
+    def back_up(self, user: str, earlier: MemoryArchive | None = None) -> MemoryArchive:
         async def take() -> None:
             async with StreamingEngine.connect(self.bootstrap) as engine:
                 await create_backup(engine.cluster, archive, timeout_s=30)
 
-        archive = MemoryArchive()
+        archive = earlier or MemoryArchive()
         self.run(take(), self.world.program(user))
         return archive
 
@@ -158,9 +169,10 @@ class Cluster(Users):
         old, disk = self.world, new_disk()
         old.close()
         with old.scheduler.surroundings:  # the new ids come from the seed
-            restore(SavedCluster(Backup(archive)), disk, nodes)
+            restore(SavedCluster(Backup(archive)), disk, nodes, remote_storage=self.store)
         self.owners.clear()
         self.world = World(old.seed + 2**32, nodes=nodes)
         self.world.scheduler.skip(old.scheduler.now_us)
+        self.equip(self.world)
         start_from(self.world, disk, after_us=600 * SECOND)
         self._connect()

@@ -49,7 +49,7 @@ def folders_of_deleted_topics_stay(patch):
     [
         (uploads_are_not_read_back, "is cut off"),
         (objects_lack_their_aborted_transactions, "the aborted record"),
-        (objects_in_pages_count_as_unlisted, "is missing"),
+        (objects_in_pages_count_as_unlisted, "the listed object"),
         (objects_of_earlier_leaders_stay, "are leaked"),
         (folders_of_deleted_topics_stay, "are leaked"),
     ],

@@ -125,9 +125,9 @@ class SimulatedGateway:
 
 
 def add_gateways(nodes: Sequence[SimulatedNode], programs: Programs) -> None:
-    """Give each node its gateways, and a supervisor that reports the other nodes to them."""
+    """Give each node that has none its gateways, and a supervisor that reports the other nodes."""
     endpoints = {node: control_endpoint(*node.address) for node in nodes}
-    for node in nodes:
+    for node in [node for node in nodes if not node.gateways]:
         node.supervisor = SimulatedSupervisor(node, nodes)
         node.listeners = (Listener(FIRST_LISTENER, node.name, KAFKA_PORT),)
         for port, serve in ((KAFKA_PORT, _kafka), (HTTP_PORT, _http)):

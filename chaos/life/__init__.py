@@ -1,0 +1,1 @@
+"""The life of one topic: commands in any order, under clients with default settings."""
