@@ -42,7 +42,7 @@ HARMLESS = {
     ),
     "concerns only later writes": ("--compression", "--max-message-size"),
     "concerns tombstones, which tests/growth follows": ("--tombstone-retention",),
-    "says how keys are placed, and moves none": ("--partitioner",),
+    "says how keys are placed, and moves none": ("--partitioner", "--key-check"),
 }  # fmt: skip
 
 
