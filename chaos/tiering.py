@@ -69,7 +69,7 @@ def _time_ms(message: ReceivedMessage) -> int:
 class Tiering(Workload):
     """One topic keeps everything, one expires, and one is deleted again and again."""
 
-    knobs = TINY_OBJECTS
+    knobs: tuple[tuple[Any, str, Any], ...] = TINY_OBJECTS
     fault_every_us = 3 * SECOND
     needs_right_clocks = True
     store: SimulatedStore

@@ -272,7 +272,7 @@ class Life:
         cluster.until("the cluster is whole", cluster.is_whole)
         is_importing = self.is_importing
         serving = leaders(cluster.nodes, TOPIC)
-        uploaded = {
+        uploaded: dict[int, int] = {
             leader.name.partition: objects[-1].end.offset
             for leader in serving
             if (objects := leader.state.remote.objects)
