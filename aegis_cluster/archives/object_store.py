@@ -141,6 +141,9 @@ class ObjectStore:
             self._store.get(f"{folder}/{_NEVER_WRITTEN}".lstrip("/"))
         except FileNotFoundError as error:
             _require_proof(error)
+        except self._errors as error:
+            if "<Code>AccessDenied<" not in str(error):  # S3 says so under some narrow policies
+                raise
         else:
             raise OSError(_STAND_IN)
 

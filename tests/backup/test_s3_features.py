@@ -14,6 +14,7 @@ from aegis_cluster.archives.location import open_archive
 from aegis_cluster.backup.chunks import ChunkStore
 from aegis_cluster.backup.manifest import BackupChunk, digest_of
 from aegis_cluster.basics.concurrency.backoff import Backoff
+from aegis_cluster.broker.tiering.marked_store import MarkedStore
 from aegis_cluster.errors import ConfigError, StorageFailed
 from tests.backup.s3_server import environment_for, use
 
@@ -62,7 +63,7 @@ def s3(monkeypatch):
             if url.query:
                 return self.page(dict(parse_qsl(url.query)))
             if name not in state.objects:
-                return self.answer(404, b"<Error><Code>NoSuchKey</Code></Error>")
+                return self.answer(*state.missing)
             state.reads.append(name)
             if name in state.cold:
                 return self.answer(403, b"<Error><Code>InvalidObjectState</Code></Error>")
@@ -77,6 +78,7 @@ def s3(monkeypatch):
         log_message = Mock()
 
     state.calm_from, state.proxy = 0, None
+    state.missing = 404, b"<Error><Code>NoSuchKey</Code></Error>"
     monkeypatch.setattr(object_store, "RETRIES", Backoff(0, 0))
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
@@ -112,6 +114,13 @@ def test_only_the_store_itself_can_say_that_something_is_missing(s3, proxy, call
     s3.proxy = proxy
     with pytest.raises(StorageFailed, match="another server answers"):
         call(archive)
+
+
+def test_a_store_may_deny_access_to_what_is_missing(s3):
+    s3.missing = 403, b"<Error><Code>AccessDenied</Code></Error>"
+    store = MarkedStore(open_archive("s3://bucket"), "c", is_marked=False)
+    store.write("c/1/a", b"x")
+    assert "c/1/a" in [entry.name for entry in store.entries("c")]
 
 
 def test_a_key_may_end_with_a_line_break_and_a_panic_is_an_outage(s3, monkeypatch):

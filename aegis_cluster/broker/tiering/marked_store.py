@@ -43,7 +43,12 @@ class MarkedStore:
     def confirm(self) -> None:
         """Raise `StorageFailed` unless this is the cluster's store. A new one gets the mark."""
         content = self._cluster_id.encode()
-        found = self._archive.read(self._mark)
+        try:
+            found = self._archive.read(self._mark)
+        except StorageFailed:  # under some narrow policies, S3 refuses to say that it is missing
+            if not self._may_mark():
+                raise
+            found = None
         if found is None and self._may_mark():
             self._archive.write(self._mark, content + b"\n")
             found = self._archive.read(self._mark)
