@@ -13,7 +13,8 @@ from aegis_cluster.backup.restore.topic import TopicRestore
 from aegis_cluster.broker.maintenance import compaction
 from aegis_cluster.storage.compaction import segments
 from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
-from tests.growth.rig import KEYS, TOPIC, described, in_cluster, round_of
+from aegis_cluster.wire.partitioner import partition_for
+from tests.growth.rig import KEYS, TOPIC, in_cluster, round_of
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
 
@@ -43,11 +44,11 @@ async def until_none_is_left(engine, wanted):
 
 
 async def grow_and_delete(engine):
+    """Delete the keys that move, and return the table. The old partitions get no record."""
     await engine.alter_topic(TOPIC, partitions=4)
-    await engine.publish_many(TOPIC, [Message(key, None) for key in KEYS])
-    last = {f"last-{number}": 1 for number in range(16)}  # a log's last record always stays
-    await engine.publish_many(TOPIC, list(last.values()), list(last))
-    return last
+    moved = [key for key in KEYS if partition_for(key.encode(), 4) >= 2]
+    await engine.publish_many(TOPIC, [Message(key, None) for key in moved])
+    return {key: 0 for key in KEYS if key not in moved}
 
 
 @pytest.mark.sampled
@@ -80,18 +81,22 @@ def test_random_keys_through_growths_and_restarts(seed, monkeypatch):
     in_cluster(work, **COMPACTED)
 
 
-def test_tombstones_wait_for_an_old_partition_that_is_away():
+def test_tombstones_wait_until_the_old_partitions_are_compacted(monkeypatch):
+    begin = compaction.Compaction._begin
+
+    def only_in_new_partitions(self, partition, settings):
+        return partition.name.partition >= 2 and begin(self, partition, settings)
+
     async def work(world, engine):
         await engine.publish_many(TOPIC, round_of(0))
-        last = await grow_and_delete(engine)
-        old = (await described(engine)).partitions[0].log_id
-        (node,) = (node for node in world.nodes if node.partition(old))
-        node.kill()
-        await asyncio.sleep(40)
-        node.start()
-        await until_none_is_left(engine, last)
+        table = await grow_and_delete(engine)
+        monkeypatch.setattr(compaction.Compaction, "_begin", only_in_new_partitions)
+        await asyncio.sleep(60)
+        assert await check(engine, table)
+        monkeypatch.setattr(compaction.Compaction, "_begin", begin)
+        await until_none_is_left(engine, table)
 
-    in_cluster(work, replication_factor=1, **COMPACTED)
+    in_cluster(work, nodes=1, **COMPACTED)
 
 
 def test_a_backup_that_continues_an_earlier_one_brings_no_value_back():
@@ -100,14 +105,12 @@ def test_a_backup_that_continues_an_earlier_one_brings_no_value_back():
         await engine.publish_many(TOPIC, round_of(0))
         await asyncio.sleep(10)
         await create_backup(engine.cluster, archive, timeout_s=10)
-        last = await grow_and_delete(engine)
-        while await check(engine, last):
-            await create_backup(engine.cluster, archive, timeout_s=10)
-            await asyncio.sleep(3)
+        table = await grow_and_delete(engine)
+        await until_none_is_left(engine, table)
         await create_backup(engine.cluster, archive, timeout_s=10)
         restore = TopicRestore(SavedCluster(Backup(archive)), TOPIC, "again", lambda *_: None)
         await restore.run(engine.cluster, 10)
-        await check(engine, last, "again")
+        await check(engine, table, "again")
 
     in_cluster(work, nodes=1, **COMPACTED)
 
@@ -115,8 +118,8 @@ def test_a_backup_that_continues_an_earlier_one_brings_no_value_back():
 def test_they_stay_with_their_values_until_the_upgrade_is_finalized():
     async def work(world, engine):
         await engine.publish_many(TOPIC, round_of(0))
-        last = await grow_and_delete(engine)
+        table = await grow_and_delete(engine)
         await asyncio.sleep(60)
-        assert 0 < await check(engine, last) < len(KEYS)
+        assert await check(engine, table) == len(KEYS) - len(table)
 
     in_cluster(work, nodes=1, finalized=versions.FLOOR, **COMPACTED)

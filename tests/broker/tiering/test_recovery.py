@@ -117,9 +117,10 @@ def test_a_recovery_waits_for_a_store_that_is_away(cluster, stand_in):
 def test_a_transaction_keeps_its_outcome_if_its_marker_was_not_uploaded(
     cluster, aborts, monkeypatch
 ):
+    monkeypatch.setattr(planning, "PAGE_OBJECTS", 64)
     cluster.fill(5, replication_factor=1)
     cluster.transact(range(5, 25), aborts=aborts)
-    monkeypatch.setattr(planning, "PAGE_OBJECTS", 64)
+    cluster.transact([50], aborts=not aborts)  # so its coordinator has forgotten the first one
     cluster.wait_until_remote()
     lose_only_replica(cluster)
     for name in [name for name in cluster.store.files if int(name.split("/")[-1][:20]) > 12]:
