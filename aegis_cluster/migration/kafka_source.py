@@ -24,6 +24,7 @@ from aegis_cluster.migration.source import (
     SourceRecord,
     SourceTopic,
 )
+from aegis_cluster.monitoring.explain.findings import join_names
 from aegis_cluster.security.acl.model import Effect, Kind, Operation, Pattern, Rule
 
 try:
@@ -220,7 +221,7 @@ class KafkaSource:
 
         if must_be_all:
             await self._check_view_of_groups()
-        groups = await self._ask("the groups", self._consumer_groups)
+        groups = await self._ask("the groups", lambda: self._consumer_groups(must_be_all))
         try:
             groups += await read_newer_groups(self.address, self._security, set(partitions))
         except (SourceError, SourceUnavailable):
@@ -244,14 +245,21 @@ class KafkaSource:
                 " may describe each of them."
             )
 
-    def _consumer_groups(self) -> list[SourceGroup]:
+    def _consumer_groups(self, must_be_all: bool) -> list[SourceGroup]:
         listed = self._admin.list_consumer_groups(request_timeout=ASK_S).result()
         if listed.errors:  # a broker's groups would be missing
             raise kafka.KafkaException(getattr(listed.errors[0], "args", listed.errors)[0])
         if not (names := sorted(group.group_id for group in listed.valid)):
             return []
         described = self._admin.describe_consumer_groups(names, request_timeout=ASK_S)
-        return [SourceGroup(name, {}, _members_in(described[name])) for name in names]
+        hidden = [name for name in names if _is_forbidden(described[name])]
+        if hidden and must_be_all:
+            raise SourceError(
+                f"The login at {self.address} may not describe {join_names(hidden)}. Grant Describe"
+                " on these groups, or add --skip-check groups if none of them reads these topics."
+            )
+        seen = (name for name in names if name not in hidden)
+        return [SourceGroup(name, {}, _members_in(described[name])) for name in seen]
 
     def _with_offsets(
         self, groups: list[SourceGroup], partitions: Collection[TopicPartition]
@@ -391,6 +399,13 @@ def _text(error: Any) -> str:
 
 def _ours(partition: Any) -> TopicPartition:
     return TopicPartition(partition.topic, partition.partition)
+
+
+def _is_forbidden(described: Any) -> bool:
+    failure = described.exception()
+    if not isinstance(failure, kafka.KafkaException):
+        return False
+    return bool(failure.args[0].name() == "GROUP_AUTHORIZATION_FAILED")
 
 
 def _members_in(described: Any) -> list[tuple[str, set[str]]]:

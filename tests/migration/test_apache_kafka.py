@@ -9,7 +9,7 @@ from collections import Counter
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
-from confluent_kafka import Consumer, Producer
+from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import (
     AclBinding,
     AclOperation,
@@ -190,3 +190,58 @@ def test_an_application_moves_while_processes_are_killed(apache, ours):
     assert set(shop.handled.values()) == {1}
     again = json.loads(ours.run("kafka", "cutover", *source, "--json"))
     assert (again["opened"], again["open_already"]) == ([], done["opened"])
+
+
+def test_a_team_moves_with_a_login_that_sees_only_its_own(apache, ours):
+    theirs = apache[0].at | {"log_level": 0}
+    login = PROPERTIES.format(theirs["ssl.ca.location"]).replace('"admin"', '"shop"')
+    (ours.path / "client.properties").write_text(login)
+    source = ("--from", theirs["bootstrap.servers"], "--config", "client.properties")
+    source += ("--topics", "orders")
+    cutover = ("kafka", "cutover", *source, "--quiet-time", "200ms")
+    admin = AdminClient(theirs)
+
+    def grant(kind, name, *operations):
+        whom = (kind, name, ResourcePatternType.LITERAL, "User:shop", "*")
+        acls = [AclBinding(*whom, operation, AclPermissionType.ALLOW) for operation in operations]
+        for created in admin.create_acls(acls).values():
+            created.result()
+
+    def write(at, keys):
+        producer = Producer(at)
+        for key in keys:
+            producer.produce("orders", b"\0\0\0\0\x29\x02", key)
+        assert producer.flush(100) == 0
+
+    def refusal_names(text, command):  # each broker learns of a grant by itself
+        wait_until(lambda: text in ours.run(*command, code=1), f"the refusal names {text}")
+
+    traffic.create(theirs, {"orders": {}, "others": {}}, partitions=4)
+    traffic.create(theirs, {"_schemas": {"cleanup.policy": "compact"}}, 1)
+    keys = [f"item-{number}" for number in range(100)]
+    write(theirs, keys)
+    for group, topic in (("billing", "orders"), ("strangers", "others")):
+        with closing(Consumer(theirs | {"group.id": group})) as consumer:
+            consumer.commit(offsets=[TopicPartition(topic, 0, 5)], asynchronous=False)
+
+    grant(ResourceType.TOPIC, "orders", AclOperation.READ, AclOperation.DESCRIBE_CONFIGS)
+    refusal_names("lacks Describe on the cluster", ("kafka", "import", *source))
+    grant(ResourceType.BROKER, "kafka-cluster", AclOperation.DESCRIBE)
+    refusal_names("may not describe billing and strangers", cutover)
+    grant(ResourceType.GROUP, "billing", AclOperation.DESCRIBE)
+    refusal_names("may not describe strangers", cutover)
+    cutover += ("--skip-check", "groups")
+    refusal_names("schema ID 41", cutover)
+    done = json.loads(ours.run(*cutover, "--skip-check", "schemas", "--json"))
+    assert (done["opened"], done["groups"]) == (["orders"], ["billing"])
+
+    lines = (json.dumps({"key": key, "payload": "native"}) for key in keys)
+    (ours.path / "new.jsonl").write_text("\n".join(lines))
+    ours.run("publish", "orders", "new.jsonl", "--format", "messages")
+    write(ours.at, keys)
+    write(theirs, keys[:3])
+    assert "3 offsets since its cutover" in ours.run(*cutover, code=1)
+    ours.run(*cutover, "--late-records", "copy")
+    stored = ours.consume("orders")
+    assert len(stored) == 303
+    assert len({(message["key"], message["partition"]) for message in stored}) == 100

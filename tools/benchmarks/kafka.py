@@ -88,7 +88,8 @@ async def running(
     place: Path, *, synced: bool, encrypted: bool = False, password: str | None = None
 ) -> AsyncIterator[Kafka]:
     """Run a cluster in a directory. synced: each write is synced before it is acknowledged.
-    encrypted: all links use TLS. password: with TLS, that of the user `admin`, and ACLs are on."""
+    encrypted: all links use TLS. password: with TLS, that of the users `admin` and `shop`, and
+    ACLs are on."""
     of_servers, of_clients = _tls(place) if encrypted else ({}, {})
     if password is not None:
         of_servers |= _sasl(password)
@@ -164,7 +165,8 @@ def _tls(place: Path) -> tuple[dict[str, str], dict[str, str]]:
 
 def _sasl(password: str) -> dict[str, str]:
     module = "org.apache.kafka.common.security.plain.PlainLoginModule required"
-    login = f'{module} username="admin" password="{password}" user_admin="{password}";'
+    users = f'user_admin="{password}" user_shop="{password}"'
+    login = f'{module} username="admin" password="{password}" {users};'
     return {
         "sasl.enabled.mechanisms": "PLAIN",
         "sasl.mechanism.inter.broker.protocol": "PLAIN",

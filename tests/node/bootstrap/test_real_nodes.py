@@ -22,7 +22,7 @@ from aegis_cluster.node.local_cluster.node_files import PORTS_PER_NODE
 from aegis_cluster.security.secret import new_secret
 from aegis_cluster.sync import StreamingEngine
 from tests.kafka.requests import metadata
-from tests.kafka.wire import Wire, ask_until
+from tests.kafka.wire import Wire
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -254,10 +254,14 @@ def test_acls_hold_for_credentials_and_for_gateways(machines):
     credential = {"secret": "", "credential": machines.run("keys issue billing").strip()}
     machines.run("acl add --user ANONYMOUS --allow read --topic other")
     assert "billing" in machines.run("publish t", lines="2", works=False, **credential)
-    with Wire(f"127.0.0.2:{machines.port + 8}") as wire:
-        ask_until(wire, metadata("t"), lambda answer: answer.topics[0].error_code == REFUSED)
-        machines.run("acl add --user ANONYMOUS --allow read --topic t")
-        ask_until(wire, metadata("t"), lambda answer: not answer.topics[0].error_code)
+
+    def code():  # a gateway closes the connection until it has learned of the first grant
+        with suppress(ConnectionError), Wire(f"127.0.0.2:{machines.port + 8}") as wire:
+            return wire.ask(metadata("t")).topics[0].error_code
+
+    wait_until(lambda: code() == REFUSED, "the gateway hides the topic")
+    machines.run("acl add --user ANONYMOUS --allow read --topic t")
+    wait_until(lambda: code() == ErrorCode.NONE, "the gateway shows the topic")
     machines.run("acl add --user billing --producer --topic t")
     machines.run("publish t", lines="2", **credential)
 
