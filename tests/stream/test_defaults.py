@@ -17,7 +17,9 @@ from aegis_cluster.errors import ConfigError, Misuse, ProcessingFailed
 from aegis_cluster.stream import (
     Count,
     DatabaseSink,
+    Hopping,
     Max,
+    Session,
     StreamProcessor,
     Sum,
     TableSink,
@@ -332,3 +334,30 @@ def test_a_refusal_names_all_exemptions_at_once(shop):
         ["drop", "partial", "replace_rows", "revision"],
     ]
     assert not any(shop.plan(app(2, "ab", **way)).refusals for way in ways)
+
+
+@pytest.mark.parametrize("key", [lambda rate: rate, lambda rate: ("vat", rate)])
+def test_a_number_is_no_key_both_as_a_float_and_as_a_decimal(key):
+    def counts(*rates):
+        app = StreamProcessor(None, "app")
+        app.source("rates").key_by(lambda row: key(row["rate"])).aggregate(Count()).sink("out")
+        driver = TopologyTestDriver(app, partitions=4)
+        for rate in rates:
+            driver.pipe("rates", {"rate": rate})
+        return [message.payload for message in driver.read("out")]
+
+    assert counts(0.19, Decimal("0.07"), 0.19, Decimal("0.070")) == [1, 1, 2, 2]
+    with pytest.raises(ProcessingFailed, match="each have a part of the result"):
+        counts(0.19, Decimal("0.190"))
+
+
+@pytest.mark.parametrize("window", [Hopping("10s", every="5s"), Session("3s")])
+def test_a_record_that_has_missed_some_results_is_kept(window):
+    app = StreamProcessor(None, "app")
+    app.source("orders", timestamp="at").window(window, grace=0).aggregate(Count()).sink("out")
+    driver = TopologyTestDriver(app)
+    for at in (106, 111, 109):
+        driver.pipe("orders", {"at": at}, key="ann")
+    (late,) = driver.read("app.late")
+    assert late.payload == {"at": 109}
+    assert "only in the results that were still open" in late.headers["error"]

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections import Counter
 from contextlib import nullcontext
 from datetime import timedelta
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -107,22 +108,57 @@ def test_a_missing_field_matches_nothing(is_table, how, unmatched, caplog):
 
 @pytest.mark.parametrize("is_table", [False, True])
 @pytest.mark.parametrize(
-    ("left_key", "right_key"), [("1", "1"), (b"1", "1"), (None, "1"), (None, None)]
+    ("left_key", "right_key", "failure"),
+    [
+        ("1", "1", None),
+        (b"1", "1", "keys of another type"),
+        (None, "1", "has no key"),
+        (None, None, "has no key"),
+    ],
 )
-def test_a_join_refuses_messages_without_a_key_and_warns_of_other_types(
-    is_table, left_key, right_key, caplog
+def test_a_join_refuses_messages_without_a_key_or_with_another_type(
+    is_table, left_key, right_key, failure
 ):
     app = StreamProcessor(None, "app")
     options = {} if is_table else {"within": "1m", "grace": 0}
     right = app.table("r") if is_table else app.source("r")
     app.source("l").join(right, paired, **options).sink("out")
     driver = TopologyTestDriver(app, partitions=4)
-    with nullcontext() if left_key else pytest.raises(ProcessingFailed, match="has no key"):
+    with pytest.raises(ProcessingFailed, match=failure) if failure else nullcontext():
         driver.pipe("r", {"n": "x"}, key=right_key, timestamp=0)
         driver.pipe("l", {"n": "a"}, key=left_key, timestamp=0)
         driver.finish()
-        assert len(driver.read("out")) == (left_key == right_key)
-    assert ("keys of type bytes, and its second of type str" in caplog.text) == (left_key == b"1")
+        assert len(driver.read("out")) == 1
+
+
+@pytest.mark.parametrize("is_table", [False, True])
+@pytest.mark.parametrize(
+    ("keys", "partner", "failure"),
+    [
+        (["7"], 7, "The key '7' can find no partner"),
+        ([7], "7", "The key 7 can find no partner"),
+        ([0.07, 0.19], Decimal("0.19"), "The key 0.07 can find no partner"),
+        ([1, 0.19], Decimal("0.19"), r"the keys Decimal\('0.19'\) and 0.19"),
+        (["n/a", 7.0], 7, None),
+        ([0.5, 7], Decimal("7.0"), None),
+    ],
+)
+def test_computed_keys_match_or_fail(is_table, keys, partner, failure):
+    def joined(convert):
+        app = StreamProcessor(None, "app")
+        left, right = (app.source(name).key_by(lambda v: convert(v["key"])) for name in "lr")
+        options = {} if is_table else {"within": "1m", "grace": 0}
+        left.join(right.to_table() if is_table else right, paired, **options).sink("out")
+        driver = TopologyTestDriver(app, partitions=4)
+        for topic, key in (("r", partner), *(("l", key) for key in keys)):
+            driver.pipe(topic, {"n": topic, "key": key}, timestamp=0)
+        driver.finish()
+        return [message.payload for message in driver.read("out")]
+
+    if failure:
+        with pytest.raises(ProcessingFailed, match=failure):
+            joined(lambda key: key)
+    assert joined(str if failure else lambda key: key) == [["l", "r"]]
 
 
 def test_two_tables_that_pair_rows_by_a_missing_field_are_refused():

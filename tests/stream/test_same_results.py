@@ -85,7 +85,7 @@ def drawn_records(seed):
         (
             chance.choice(["orders", "orders", "more"]),
             Message(
-                chance.choice("abcdefg"),
+                chance.choice("abcdxyz"),
                 {
                     "n": n,
                     "group": chance.choice("xyz"),

@@ -224,8 +224,8 @@ def test_a_table_follows_deployments_and_its_loss_is_noticed(shop, db, loss):
     foretold = shop.plan(counts).refusals
     with pytest.raises(ProcessingFailed, match=r"not where the app|lacks the rows") as caught:
         table_after(counts)
-    # Only a worker's state shows how far the database should be.
-    assert foretold == (str(caught.value),) * loss.startswith("DROP")
+    (refusal,) = foretold
+    assert refusal in str(caught.value)
     shop.follow(str(caught.value))
     if "DELETE FROM" in str(caught.value):
         db("DELETE FROM t")

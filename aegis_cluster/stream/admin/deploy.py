@@ -60,7 +60,9 @@ from aegis_cluster.stream.deployments.plan import (
     require_revision,
 )
 from aegis_cluster.stream.deployments.sink_checks import (
+    SinkReport,
     checked_sinks,
+    lost_positions,
     overwritten_before,
     table_contents,
 )
@@ -199,7 +201,7 @@ async def planned(
             else step
             for step in steps
         ),
-        refusals=refusals,
+        refusals=refusals or tuple(await decisions.inspection.lost_positions(comparison)),
         warnings=tuple(decisions.warnings),
         changes=(*comparison.plan.changes, *dict.fromkeys(moves.values())),
         reread=await decisions.inspection.reread(comparison),
@@ -351,6 +353,7 @@ class _Inspection:
         self._outdated = outdated
         self._positions: dict[TopicPartition, GroupPosition] = {}
         self._recreated: set[str] = set()
+        self._sinks = SinkReport()
         self.is_new = not stored.number
         """Whether the application has never run, as far as `compare` has found."""
 
@@ -366,6 +369,7 @@ class _Inspection:
         if report.missing_rows:
             comparison = await self._compare(frozenset(report.missing_rows))
         comparison.judge_sinks(report)
+        self._sinks = report
         await self._end_conversions(comparison)
         for name, topics in comparison.incomplete_sinks.items():
             (node,) = (node for node in comparison.topology.nodes if node.name == name)
@@ -405,6 +409,14 @@ class _Inspection:
         source = comparison.topology.roots(topic)[0].spec
         is_recreated = topic in self._recreated
         return await gap_of(self._app, topic, starts, source, is_recreated=is_recreated) or Gap()
+
+    async def lost_positions(self, comparison: DeploymentComparison) -> list[str]:
+        """Return what a worker would say of its table sinks. One that runs has said it already."""
+        if not self._sinks.next_pages or await self._app.workers():
+            return []
+        histories = comparison.deployment.histories.items() & self._stored.histories.items()
+        kept = {name for name, _ in histories}
+        return await lost_positions(self._app, comparison.topology, kept, self._sinks)
 
     async def reread(self, comparison: DeploymentComparison) -> int | None:
         """Return how many records a start would read again; None for the rows of live tables."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from aegis_cluster.client.message import to_ms
 from aegis_cluster.errors import SourceError, SourceUnavailable
 from aegis_cluster.host.loop_thread import in_thread_to_end
+from aegis_cluster.ids import TopicPartition
 from aegis_cluster.stream.aggregates import Together
 from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.database import overwritten_table
@@ -18,10 +19,16 @@ from aegis_cluster.stream.deployments.table_losses import TableContents
 from aegis_cluster.stream.node_specs import WriteTable
 from aegis_cluster.stream.sinks.fencing import has_written
 from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS, address_digest
+from aegis_cluster.stream.sinks.write_table_step import LOG_TAG
+from aegis_cluster.stream.stores.state import CHECKPOINT_KEY, prefix_of
 from aegis_cluster.stream.tables.logged import view_before
 from aegis_cluster.stream.tables.specs import GroupBy, TableOutput
+from aegis_cluster.wire.values import unpack
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from aegis_cluster.stream.deployments.application import Application
     from aegis_cluster.stream.deployments.deployment import Deployment
     from aegis_cluster.stream.sinks.targets import SinkTarget
     from aegis_cluster.stream.topology import Node, Topology
@@ -33,12 +40,14 @@ class SinkReport:
 
     missing_rows: for each sink whose database lacks its rows, a sentence that says so.
     dropped: those of them whose table was dropped.
+    next_pages: for each sink that was checked, the page that its database expects from each task.
     """
 
     refusals: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     missing_rows: dict[str, str] = field(default_factory=dict)
     dropped: set[str] = field(default_factory=set)
+    next_pages: dict[str, dict[int, int]] = field(default_factory=dict)
 
 
 async def checked_sinks(topology: Topology, stored: Deployment) -> SinkReport:
@@ -51,6 +60,42 @@ async def checked_sinks(topology: Topology, stored: Deployment) -> SinkReport:
         except SourceError as error:
             report.refusals.append(f"{node.name} cannot write its table. {error}")
     return report
+
+
+async def lost_positions(
+    app: Application, topology: Topology, kept: Collection[str], report: SinkReport
+) -> list[str]:
+    """Return a refusal for each kept sink whose database expects a page that no task has.
+
+    A start sees this in its state, once it has restored that. A plan has to search the changelogs.
+    """
+    from aegis_cluster.stream.sinks import table_checks  # it imports all of CDC
+
+    refusals = []
+    for topic in topology.task_topics:
+        for node in topology.stateful(topic):
+            pages = report.next_pages.get(node.name)
+            if pages is None or node.name not in kept or view_before(topology, node):
+                continue
+            for changelog in app.logs([topology.changelog_topic(topic)]):
+                stored = await _stored_pages(app, TopicPartition(topic, changelog.partition), node)
+                if stored and pages.get(changelog.partition, 0) not in stored:
+                    refusals.append(table_checks.lost_position(node.spec.target.table, app.id))
+                    break
+    return refusals
+
+
+async def _stored_pages(app: Application, task: TopicPartition, sink: Node) -> range | None:
+    """Return the pages with which a task can go on; None if it has written none."""
+    checkpoint = await app.last_value(task, CHECKPOINT_KEY)
+    labels = unpack(checkpoint)[3] if checkpoint else {}
+    for number, label in labels.items():
+        if label == sink.label and (
+            log := await app.last_value(task, prefix_of(int(number), LOG_TAG))
+        ):
+            first, end, _ = unpack(log)
+            return range(first, end + 1)
+    return None
 
 
 async def table_contents(topology: Topology, node: Node) -> TableContents:
@@ -117,6 +162,7 @@ def _check(topology: Topology, node: Node, stored: Deployment, report: SinkRepor
     with closing(targets.target_of(sink.address)) as target:
         if not target.exists():
             report.missing_rows[node.name] = why
+            report.next_pages[node.name] = {}
             return
         target.open_to_read()
         with target.reading():
@@ -141,6 +187,7 @@ def _check(topology: Topology, node: Node, stored: Deployment, report: SinkRepor
         report.dropped.add(node.name)
     if history != stored.histories.get(node.name, 0) or node.name in report.dropped:
         report.missing_rows[node.name] = why
+    report.next_pages[node.name] = {} if node.name in report.missing_rows else offsets
 
 
 def _has_lost_position(topology: Topology, node: Node, stored: Deployment) -> bool:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from aegis_cluster.basics.text.user_traceback import user_code_location
 from aegis_cluster.errors import AegisError
 from aegis_cluster.stream import node_specs as spec
+from aegis_cluster.stream.common.columns import Columns
 from aegis_cluster.stream.common.failure_ids import how_to_skip, record_id, result_id
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.event_time import moment_of
@@ -24,7 +25,6 @@ from aegis_cluster.wire.values import pack
 if TYPE_CHECKING:
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.schemas.catalog import Catalog
-    from aegis_cluster.stream.common.columns import Columns
     from aegis_cluster.stream.database import DatabaseSink
     from aegis_cluster.stream.operators.watermarks import TaskTime
     from aegis_cluster.stream.stores.state import TaskState
@@ -97,7 +97,6 @@ class Output:
     """The results of a task since the last `take`.
 
     late, dropped: the records for the topic of late ones, and their number by step.
-    partly_late: the number of those that came too late for some of their results, by step.
     failed, reasons: by step, the number of failures that were passed over, and one of them.
     ahead: the number of records that are dated too far ahead to move event time.
     counts: increments of the process's record counters (`Totals`), by name.
@@ -108,7 +107,6 @@ class Output:
     dead: list[FailedRecord] = field(default_factory=list)
     late: list[FailedRecord] = field(default_factory=list)
     dropped: Counter[str] = field(default_factory=Counter)
-    partly_late: Counter[str] = field(default_factory=Counter)
     failed: Counter[str] = field(default_factory=Counter)
     reasons: dict[str, str] = field(default_factory=dict)
     ahead: int = 0
@@ -316,10 +314,21 @@ class Context:
         self.late[node.name] += len(batch)
         self.count("late", len(batch))
         # Output 1 of a step has its late records.
-        if self.topology.fed_by(NodeOutput(node.number, 1)):
-            return
+        if not self.topology.fed_by(NodeOutput(node.number, 1)):
+            self._keep_late(node, batch, "")
+
+    def keep_partly_late(self, node: Node, key: Any, value: Any, time: int, origin: int) -> None:
+        """Count and keep a record that is processed, but may have missed some of its results."""
+        if node.number not in self.repeating:
+            self.late[node.name] += 1
+            self.count("late", 1)
+            batch = Columns([key], [value], [time], [time], [origin])
+            self._keep_late(node, batch, ", and is only in the results that were still open")
+
+    def _keep_late(self, node: Node, batch: Columns, effect: str) -> None:
         self.output.dropped[node.name] += len(batch)
-        error = LateRecord(f"It came later than the grace of {node.spec.grace_ms} ms allows.")
+        grace = f"the grace of {node.spec.grace_ms} ms"
+        error = LateRecord(f"It came later than {grace} allows{effect}.")
         is_message = self.source.topic in self.topology.source_topics and not any(
             port.node in self.topology.from_state for port in node.inputs
         )
@@ -332,12 +341,6 @@ class Context:
             FailedRecord(node.name, -1, error, None, (key, value), time)
             for key, value, time in rows
         )
-
-    def count_partly_late(self, node: Node, count: int = 1) -> None:
-        """Count records that are processed, but came too late for some of their results."""
-        self.late[node.name] += count
-        self.count("late", count)
-        self.output.partly_late[node.name] += count
 
     def send(self, node: Node, output: int, batch: Columns) -> None:
         """Send records to a topic."""

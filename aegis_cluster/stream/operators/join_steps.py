@@ -546,7 +546,7 @@ class StreamJoinStep(_PairingStep):
         self._sides[side].put(name, own_position, [value, bool(partners)])
         self._own_marks.put(bytes([side]) + name + own_position, own_mark)
         if can_match and first + self._wait <= reached:  # its oldest partners are gone
-            self.context.count_partly_late(self.node)
+            self.context.keep_partly_late(self.node, key, value, time, origin)
         self._ends.put(due, bytes([side]) + name + own_position, True)
         for (position, (theirs, has_met)), result in zip(partners, results, strict=True):
             if not has_met:

@@ -477,7 +477,7 @@ class AlignedStep(WindowingStep):
         if not dues:
             return False
         if len(dues) < len(self._ends(time)):
-            self.context.count_partly_late(self.node)
+            self.context.keep_partly_late(self.node, key, value, time, origin)
         name = key_bytes(key)
         if self._incremental is not None:
             # Each window gets its own copy, because aggregates may change it. All states are
@@ -613,7 +613,7 @@ class SessionStep(WindowingStep):
         self._values.put(name, self._values.position(time, origin), value)
         # A session that it would have continued may be closed.
         if all(time < s[0] for s in near) and self._due(time - self._gap) <= self._mark:
-            self.context.count_partly_late(self.node)
+            self.context.keep_partly_late(self.node, key, value, time, origin)
         for session in near:
             self._ends.delete(self._due(session[1]), name + sortable_bytes(session[0]))
         self._ends.put(self._due(last), name + sortable_bytes(first), True)

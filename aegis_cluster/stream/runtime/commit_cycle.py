@@ -113,7 +113,6 @@ class CommitCycle:
         """The number of failures that were passed over, by step."""
         self.reasons: dict[str, str] = {}
         """For each of these steps, one of its failures."""
-        self.partly_late: Counter[str] = Counter()
         """The number of records that came too late for some of their results, by step."""
         self.ahead: Counter[str] = Counter()
         """The number of records that are dated too far ahead to move event time, by task."""
@@ -156,7 +155,6 @@ class CommitCycle:
         self.counts.update(taken.counts)
         self.counts.update(refused.counts)
         self.dropped.update(taken.dropped)
-        self.partly_late.update(taken.partly_late)
         for output in (taken, refused):
             self.failed.update(output.failed)
             self.reasons |= output.reasons

@@ -1,12 +1,13 @@
-"""Refuses messages without a key before a join, and warns of types with which it pairs nothing."""
+"""Refuses the records for which a join can find no partner: those without a key, and those whose
+key has a type that the other input lacks."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.errors import Misuse
+from aegis_cluster.stream.common.key_types import are_comparable, is_mistyped, mistyped, type_name
 from aegis_cluster.stream.common.message_keys import as_message_key
 from aegis_cluster.stream.deployments.deployment import has_message_keys
 from aegis_cluster.stream.node_specs import TableJoin
@@ -15,29 +16,29 @@ from aegis_cluster.stream.topology import has_text_keys
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.common.columns import Columns
-    from aegis_cluster.stream.topology import Node
 
 
-@dataclass(slots=True)
 class JoinKeyTypes:
     """The types of the keys that each input of a join has had. The tasks of a worker share them,
-    because keys of different types are sent to different partitions."""
+    because keys of different types are sent to different partitions.
 
-    left: set[str] = field(default_factory=set)
-    right: set[str] = field(default_factory=set)
+    samples: for each input, one key of each type.
+    have_met: whether the inputs have a type in common.
+    """
+
+    def __init__(self) -> None:
+        self.samples: tuple[dict[str, Any], dict[str, Any]] = {}, {}
+        self.have_met = False
 
 
 class JoinKeyCheck(Step):
     """Looks at the keys on their way into a join, until its inputs have a type in common."""
 
-    def __init__(
-        self, step: Step, types: JoinKeyTypes, warn_once: Callable[[Node, str], None]
-    ) -> None:
+    def __init__(self, step: Step, types: JoinKeyTypes) -> None:
         super().__init__(step.node, step.context)
         self.shifts = step.shifts  # the watermark delay of each input
         self._step = step
         self._types = types
-        self._warn_once = warn_once
         topology = step.context.topology
         # After a key_by(), a stream's None matches nothing, like NULL. Two tables would pair it.
         pairs_none = isinstance(step.node.spec, TableJoin)
@@ -49,30 +50,25 @@ class JoinKeyCheck(Step):
     async def process(self, batch: Columns, index: int) -> None:
         if self._needs_keys[index] and None in batch.keys:
             batch = without_keyless(self, batch, "the join cannot find its partner")
-        if self._types.left.isdisjoint(self._types.right):
-            self._check(batch.keys, index)
+        if not self._types.have_met:
+            batch = self._checked(batch, index)
         await self._step.process(batch, index)
 
-    def _check(self, keys: list[Any], index: int) -> None:
-        left = self._types.left
-        right = self._types.right
-        seen = right if index else left
-        if self._has_text_keys:
-            keys = [*map(as_message_key, keys)]
-        seen.update(_type_of(key) for key in keys if key is not None)
-        if left and right and left.isdisjoint(right):
-            self._warn_once(
-                self.node,
-                f"{self.node.name} has matched nothing so far, because its first input has keys of"
-                f" type {' or '.join(sorted(left))}, and its second of type"
-                f" {' or '.join(sorted(right))}. Convert them to one type in a key_by().",
-            )
-
-
-def _type_of(key: Any) -> str:
-    if type(key) is tuple:
-        return f"({', '.join(map(_type_of, key))})"
-    return "None" if key is None else type(key).__name__
+    def _checked(self, batch: Columns, index: int) -> Columns:
+        """Return the records that may go on."""
+        mine = self._types.samples[index]
+        theirs = [*self._types.samples[1 - index].values()]
+        keys = [*map(as_message_key, batch.keys)] if self._has_text_keys else batch.keys
+        samples = {type_name(key): key for key in keys if key is not None}
+        mine.update(samples)
+        if any(are_comparable(key, other) for key in samples.values() for other in theirs):
+            self._types.have_met = True
+        if self._types.have_met or not theirs:
+            return batch
+        are_wrong = [is_mistyped(key, theirs[0]) for key in keys]
+        for key, origin in compress(zip(keys, batch.origins, strict=True), are_wrong):
+            self.context.failed(self.node, origin, mistyped(key, theirs[0], "a key_by()"), key=key)
+        return batch.chosen(not is_wrong for is_wrong in are_wrong)
 
 
 def without_keyless(step: Step, batch: Columns, why: str, remedy: str = "") -> Columns:

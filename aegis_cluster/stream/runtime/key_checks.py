@@ -7,12 +7,12 @@ in place of the whole, or keep only the last one.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.stream import node_specs as spec
 from aegis_cluster.stream.common.advice import RESET_CAVEAT
+from aegis_cluster.stream.common.key_types import as_written, has_fractions, type_name
 from aegis_cluster.stream.errors import ProcessingFailed
 from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.runtime.exports import tags_of
@@ -21,7 +21,7 @@ from aegis_cluster.stream.runtime.placement import PlacementCheck
 from aegis_cluster.stream.sinks.shared_keys import keyed_sink
 from aegis_cluster.stream.tables.planner import topics_before
 from aegis_cluster.stream.tables.specs import GroupBy, View
-from aegis_cluster.stream.topology import NodeOutput, changes_keys
+from aegis_cluster.stream.topology import NodeOutput, changes_keys, follows_key_by
 
 if TYPE_CHECKING:
     from aegis_cluster.stream.common.columns import Columns
@@ -33,8 +33,6 @@ _AGGREGATES: Final = (spec.WindowAggregate, spec.RunningAggregate)
 _COMBINING: Final = (*_AGGREGATES, spec.Process, GroupBy, View)
 _JOINS: Final = (spec.StreamJoin, spec.TableLookup, spec.TableJoin)
 _ENDS: Final = (spec.Sink, spec.WriteRows, spec.WriteTable)
-
-LOG = logging.getLogger(__name__)
 
 
 class _Owner(NamedTuple):
@@ -50,13 +48,16 @@ class KeyChecks:
     def __init__(self, layout: TopicLayout) -> None:
         self.layout = layout
         self.owners: dict[tuple[int, int, Any], _Owner] = {}
+        self.fractions: dict[tuple[int, Any], Any] = {}
         self._join_types: dict[int, JoinKeyTypes] = {}
-        self._warned: set[int] = set()
 
     def before(self, step: Step) -> Step:
         """Return the step that receives the input of this one: a check, or the step itself."""
         topology = self.layout.topology
         entry = self._before(step)
+        is_keyed = isinstance(step.node.spec, (*_AGGREGATES, *_JOINS, spec.Process, spec.TableOf))
+        if is_keyed and follows_key_by(topology, step.node):
+            entry = _FractionCheck(entry, self)
         is_first = any(port.node not in topology.from_state for port in step.node.inputs)
         if step.context.placement.is_checked and is_first and tags_of(topology, step.node):
             return PlacementCheck(entry)
@@ -68,7 +69,7 @@ class KeyChecks:
         topic = step.context.source.topic
         if isinstance(node.spec, _JOINS):
             types = self._join_types.setdefault(node.number, JoinKeyTypes())
-            return JoinKeyCheck(step, types, self.warn_once)
+            return JoinKeyCheck(step, types)
         if isinstance(node.spec, spec.WriteTable | spec.TableOf):
             if _has_message_keys(topology, node) and not _reads_special(topology, node):
                 return _KeyCheck(step, self, [_Path(node)])
@@ -82,10 +83,34 @@ class KeyChecks:
                 return _KeyCheck(step, self, paths)
         return step
 
-    def warn_once(self, node: Node, text: str) -> None:
-        if node.number not in self._warned:
-            self._warned.add(node.number)
-            LOG.warning("%s: %s", self.layout.topology.application_id, text)
+
+class _FractionCheck(Step):
+    """Stops at a number that is a key both as a float and as a Decimal. Skipping the record is no
+    remedy, since the result would lack it."""
+
+    def __init__(self, step: Step, checks: KeyChecks) -> None:
+        super().__init__(step.node, step.context)
+        self.shifts = step.shifts  # the watermark delay of each input
+        self._step = step
+        self._seen = checks.fractions
+
+    async def process(self, batch: Columns, index: int) -> None:
+        if has_fractions(batch.keys):
+            if len(self._seen) > KEYS_REMEMBERED:
+                self._seen.clear()
+            for key in batch.keys:
+                self._check(key)
+        await self._step.process(batch, index)
+
+    def _check(self, key: Any) -> None:
+        first = self._seen.setdefault((self.node.number, _hashable(as_written(key))), key)
+        if type_name(first) != type_name(key):
+            raise ProcessingFailed(
+                f"{self.node.name} has got the keys {first!r:.80} and {key!r:.80}, which would"
+                " each have a part of the result. Convert them to one type in the key_by().",
+                step=self.node.name,
+                **self.context.source._asdict(),
+            )
 
 
 class _Path(NamedTuple):

@@ -47,7 +47,6 @@ class WorkerWarnings:
         self._counts: Counter[str] = Counter()
         self._late: Counter[str] = Counter()
         self._ahead: Counter[str] = Counter()
-        self._partly_late: Counter[str] = Counter()
         self._failed: Counter[str] = Counter()
         self._reasons: dict[str, str] = {}
         self._dead_letter_topic = dead_letter_topic
@@ -73,8 +72,7 @@ class WorkerWarnings:
         self._unmatched += cycle.counts["unmatched"]
 
     def add_passed_over(self, cycle: CommitCycle) -> None:
-        """Count the failures of a commit, and the records that have missed some results."""
-        self._partly_late += cycle.partly_late
+        """Count the failures of a commit."""
         self._failed += cycle.failed
         self._reasons |= cycle.reasons
 
@@ -87,7 +85,7 @@ class WorkerWarnings:
 
         now: the loop's time in seconds.
         """
-        counts = self._late, self._partly_late, self._failed, self._ahead, self._unmatched
+        counts = self._late, self._failed, self._ahead, self._unmatched
         if now >= self._quiet_until and any(counts):
             self._quiet_until = now + WARN_EVERY_S
             self.log_all()
@@ -101,13 +99,6 @@ class WorkerWarnings:
                 self._application,
                 own_topic(self._application, ".late"),
                 _listed(self._late),
-            )
-        if self._partly_late:
-            LOG.warning(
-                "%s got records later than their grace, which may have missed some of their windows"
-                " or partners: %s. Give window() or join() a longer grace=.",
-                self._application,
-                _listed(self._partly_late),
             )
         if self._failed:
             ((step, _),) = self._failed.most_common(1)
@@ -138,7 +129,6 @@ class WorkerWarnings:
             )
         self._unmatched = 0
         self._late.clear()
-        self._partly_late.clear()
         self._failed.clear()
         self._ahead.clear()
 

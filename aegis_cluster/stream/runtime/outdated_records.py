@@ -53,7 +53,7 @@ class OutdatedRecords:
         topic = context.source.topic
         self._node = layout.topology.repartitions[topic]
         self._version = self._newest = layout.deployment.record_versions.get(topic, 0)
-        self._has_warned = False
+        self._has_logged = False
 
     async def replace(self, offsets: list[int], rows: list[Row]) -> tuple[list[int], list[Row]]:
         """Return the offsets and records to process. Raises `ProcessingFailed`, and
@@ -151,9 +151,9 @@ class OutdatedRecords:
         if any(step.name in self._layout.deployment.conversions for step in steps):
             self._context.failed(self._node, at, SourceError(text))
             return False
-        if not self._has_warned:
-            self._has_warned = True
-            LOG.warning(
+        if not self._has_logged:
+            self._has_logged = True
+            LOG.info(
                 "%s@%d stays as it is, as later records may. %s.", self._context.source, at, text
             )
         return True

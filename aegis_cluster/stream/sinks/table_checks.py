@@ -59,3 +59,11 @@ def require_windows(target: SinkTarget, table: str, application_id: str) -> None
             f" {' and '.join(WINDOW_COLUMNS)} to its key. To keep only the last window of each key,"
             f" call to_table() before the sink. {RESET_CAVEAT}"
         )
+
+
+def lost_position(table: str, application_id: str) -> str:
+    return (
+        f"Table {table} is not where the application has left it: it was dropped, or the database"
+        " or the cluster was replaced or restored. Stop the workers, and run `aegis stream reset"
+        f" {application_id}`, which computes the table again. {RESET_CAVEAT}"
+    )

@@ -21,13 +21,18 @@ from aegis_cluster.errors import Misuse, ProcessingFailed, SourceError, SourceUn
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import MIB
-from aegis_cluster.stream.common.advice import RESET_CAVEAT
 from aegis_cluster.stream.common.failure_ids import how_to_skip, result_id
 from aegis_cluster.stream.event_time import moment_of
 from aegis_cluster.stream.sinks.managed_tables import ManagedTables
 from aegis_cluster.stream.sinks.page_writer import KeyMismatch, PageWriter
 from aegis_cluster.stream.sinks.rejections import OnRejected, Rejection
-from aegis_cluster.stream.sinks.table_checks import HISTORY, foreign_rows, offsets_key, offsets_of
+from aegis_cluster.stream.sinks.table_checks import (
+    HISTORY,
+    foreign_rows,
+    lost_position,
+    offsets_key,
+    offsets_of,
+)
 from aegis_cluster.stream.sinks.table_sink import WINDOW_COLUMNS
 from aegis_cluster.stream.sinks.targets import SinkTarget, target_of
 from aegis_cluster.stream.sinks.write_table_step import NeedsAllTasks
@@ -371,10 +376,7 @@ class _TableWrite:
         is_foreign = before is None and target.has_rows(table)
         if self._first_page(step) or before == history or (is_foreign and step in self.lost_pages):
             raise _Lost(
-                f"Table {table} is not where the application has left it: it was dropped, or the"
-                " database or the cluster was replaced or restored. Stop the workers, and run"
-                f" `aegis stream reset {self._application}`, which computes the table again."
-                f" {RESET_CAVEAT}",
+                lost_position(table, self._application),
                 **({"key": self._offsets_key(step), "history": history} if before is None else {}),
             )
         if is_foreign and not step.sink.keep_rows:

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.topology import Node
 
 PAGE_BYTES: Final = 256 * KIB
+LOG_TAG: Final = b"o"
 
 
 class NeedsAllTasks(Exception):
@@ -64,7 +65,7 @@ class WriteTableStep(Step):
     def __init__(self, node: Node, context: Context) -> None:
         super().__init__(node, context)
         self.sink: TableSink = node.spec.target
-        self._prefix = context.state.prefix_of(node.number, b"o")
+        self._prefix = context.state.prefix_of(node.number, LOG_TAG)
         saved = context.state.get(self._prefix)
         self.first, self.end, self._null_row = unpack(saved or pack([0, 0, {}]))
         self.written = -1

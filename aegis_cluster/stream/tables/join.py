@@ -5,12 +5,12 @@ An input `is_routed` if it was repartitioned by the foreign key.
 
 from __future__ import annotations
 
-import logging
-from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.client.user_functions import call, copy_result
+from aegis_cluster.errors import Misuse
 from aegis_cluster.limits import STREAM_PAGE_ROWS
+from aegis_cluster.stream.common.key_types import is_mistyped, mistyped
 from aegis_cluster.stream.common.ordering import has_null
 from aegis_cluster.stream.stores.state import entries, key_bytes, prefix_end, split_key
 from aegis_cluster.stream.tables.base import LiveStep
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.common.columns import Columns
     from aegis_cluster.stream.operators.context import Context
     from aegis_cluster.stream.topology import Node
-
-LOG = logging.getLogger(__name__)
 
 
 class JoinStep(LiveStep):
@@ -33,7 +31,8 @@ class JoinStep(LiveStep):
         self._is_routed = self._inputs[0].is_routed
         self._is_by_key = self._inputs[0].route is None and not self._is_routed
         self._changed_right: dict[bytes, None] = {}
-        self._is_compared = False
+        self._sample: Any = None
+        """One key of the right table, once a row has found no partner."""
 
     async def process(self, batch: Columns, index: int) -> None:
         await super().process(batch, index)
@@ -84,22 +83,28 @@ class JoinStep(LiveStep):
             return None
         partner, left = (name, b"") if stored is None else _split(stored)
         right = self._load(self._right + partner) if partner else None
-        if right is None and partner and not self._is_compared:
-            self._compare(split_key(partner)[0])
+        if right is None and partner:
+            self._require_comparable(split_key(partner)[0])
         if right is None and (how == "inner" or not left):
             return None
         return await call(
             copy_result, self.node.spec.function, unpack(left) if left else None, right
         )
 
-    def _compare(self, foreign_key: Any) -> None:
-        """Warn if the first key that finds no row has another form than the other table's keys."""
-        for name, _ in self._state.scan(self._right, prefix_end(self._right), 1):
-            key = split_key(name.removeprefix(self._right))[0]
-            self._is_compared = True
-            if not has_null(key) and not _is_alike(key, foreign_key):
-                text = "%s finds no row for %.80r, since the other table has keys such as %.80r."
-                LOG.warning(text, self.node.name, foreign_key, key)
+    def _require_comparable(self, foreign_key: Any) -> None:
+        """Raise `Misuse` for a key that finds no row only because of its form."""
+        if self._sample is None:
+            for name, _ in self._state.scan(self._right, prefix_end(self._right), 1):
+                self._sample = split_key(name.removeprefix(self._right))[0]
+        if is_mistyped(foreign_key, self._sample):
+            raise mistyped(foreign_key, self._sample, "a function for on=")
+        for padded in _paddings(foreign_key, self._sample):
+            if self._state.get(self._right + key_bytes(padded)) is not None:
+                raise Misuse(
+                    f"The key {foreign_key!r:.80} differs from {padded!r:.80} of the other table"
+                    " only in spaces at its end, as those of a char(n) do. Give it that form in a"
+                    " function for on="
+                )
 
     def _add(self, key: Any, row: Any) -> None:
         if not self._is_routed:
@@ -114,13 +119,11 @@ def partner_name(foreign_key: Any) -> bytes:
     return b"" if has_null(foreign_key) else key_bytes(foreign_key)
 
 
-def _is_alike(first: Any, other: Any) -> bool:
-    kinds = {type(first), type(other)}
-    if kinds == {tuple}:
-        return len(first) == len(other) and all(map(_is_alike, first, other))
-    if kinds == {str}:  # those of a char(n) end in spaces
-        return len(first) == len(other) or not (first.endswith(" ") or other.endswith(" "))
-    return len(kinds) == 1 or kinds <= {int, float, Decimal}
+def _paddings(key: Any, sample: Any) -> set[str]:
+    """Return a text without spaces at its end, and with as many as make it as long as `sample`."""
+    if type(key) is not str or type(sample) is not str:
+        return set()
+    return {key.rstrip(" "), key.rstrip(" ").ljust(len(sample))} - {key}
 
 
 def _split(stored: bytes) -> tuple[bytes, bytes]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from decimal import Decimal
 from functools import reduce
 from random import Random
@@ -257,13 +258,28 @@ def test_a_replica_identity_needs_one_partition():
     assert "sends changes by (number), and not by the key (id)" in refusal.text
 
 
-@pytest.mark.parametrize(("foreign_key", "warnings"), [("1", 1), ((1, 2), 1), (2.5, 0), (2, 0)])
-def test_a_function_whose_keys_cannot_match_gets_a_warning(foreign_key, warnings, caplog):
+@pytest.mark.parametrize(
+    ("key", "foreign_key", "failure"),
+    [
+        (1, "1", "keys of another type"),
+        (1, (1, 2), "keys of another type"),
+        (0.5, Decimal("0.5"), "keys of another type"),
+        ("ab ", "ab", "only in spaces"),
+        ("ab", "ab ", "only in spaces"),
+        ("ab ", "c", None),
+        (1, "n/a", None),
+        (1, 2.5, None),
+        (1, 2, None),
+    ],
+)
+def test_a_foreign_key_fails_if_only_its_form_keeps_it_from_matching(key, foreign_key, failure):
     app = StreamProcessor(None, "app")
     rows = app.table(changes("shop", "t"))
-    rows.join(rows, dict.__or__, on=lambda _: foreign_key).sink("out")
-    TopologyTestDriver(app).pipe_many("shop", [change("t", "id", {"id": n}) for n in (1, 3)])
-    assert caplog.text.count("finds no row") == warnings
+    rows.join(rows, lambda _, other: [other], on=lambda _: foreign_key, how="left").sink("out")
+    driver = TopologyTestDriver(app)
+    with pytest.raises(ProcessingFailed, match=failure) if failure else nullcontext():
+        driver.pipe_many("shop", [change("t", "id", {"id": key})])
+        assert [message.payload for message in driver.read("out")] == [[None]]
 
 
 # ---- types
