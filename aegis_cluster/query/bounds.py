@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
@@ -35,8 +35,11 @@ def named_in(condition: Any, names: Iterable[str]) -> list[str]:
     return [name for name in names if re.search(rf"(?<!\w){re.escape(name)}(?!\w)", text)]
 
 
-def bounds_of(condition: Any, schema: Any, partitions: Iterable[int]) -> Bounds:
-    named = named_in(condition, ("partition", "offset", "time"))
+def bounds_of(
+    condition: Any, schema: Any, partitions: Iterable[int], built_in: Mapping[str, str]
+) -> Bounds:
+    """built_in: the built-in value of each such column."""
+    named = {built_in[column]: column for column in named_in(condition, built_in)}
     form = ds.IpcFileFormat()
     files = fs.LocalFileSystem()
 
@@ -47,8 +50,8 @@ def bounds_of(condition: Any, schema: Any, partitions: Iterable[int]) -> Bounds:
     def limits(name: str) -> tuple[int | None, int | None]:
         if name not in named:
             return None, None
-        column = ds.field(name)
-        kind = schema.field(name).type
+        column = ds.field(named[name])
+        kind = schema.field(named[name]).type
         first = bisect_left(
             range(_FAR), True, key=lambda n: is_possible(column <= pa.scalar(n, kind))
         )
@@ -59,7 +62,7 @@ def bounds_of(condition: Any, schema: Any, partitions: Iterable[int]) -> Bounds:
 
     chosen = None
     if "partition" in named:
-        column = ds.field("partition")
-        kind = schema.field("partition").type
+        column = ds.field(named["partition"])
+        kind = schema.field(named["partition"]).type
         chosen = frozenset(n for n in partitions if is_possible(column == pa.scalar(n, kind)))
     return Bounds(chosen, *limits("offset"), *limits("time"))

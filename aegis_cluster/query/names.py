@@ -23,6 +23,24 @@ def stem_of(name: str) -> str:
     return _PREFIXES.sub("", name.lower())
 
 
+def built_in_columns(
+    built_in: Iterable[str], fields: Iterable[str], spelled: Collection[str]
+) -> dict[str, str]:
+    """Return the built-in value of each column. A field takes the name from it, and it gets an
+    underscore, unless the query calls that field by its prefixed name."""
+    names = {name.lower() for name in spelled}
+    taken = {name.lower() for name in fields if PREFIX + name.lower() not in names}
+    columns = {}
+    for name in built_in:
+        column = name
+        while column in taken:
+            column = f"_{column}"
+        columns[column] = name
+        if f"_{name}" in names - taken:
+            columns[f"_{name}"] = name
+    return columns
+
+
 def columns_of(
     fields: Collection[str], spelled: Collection[str], reserved: Iterable[str] = ()
 ) -> dict[str, str]:

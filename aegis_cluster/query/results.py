@@ -1,26 +1,29 @@
-"""The result of a query as JSON, CSV or Parquet.
+"""Writes the result of a query as JSON, CSV or Parquet.
 
-The rule it protects: text stays text. A spreadsheet would run a cell such as `=1+1`, so CSV has an
-apostrophe before it.
+In CSV, text stays text: a formula gets an apostrophe, and what an import would take for a number or
+for null is in quotes.
 """
 
 from __future__ import annotations
 
-import csv
-import io
 import json
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import date, time, timedelta
 from decimal import Decimal
 from typing import Any, BinaryIO, Final
 
+from aegis_cluster.basics.text.cells import guarded
 from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.client.message_json import jsonable
 
-_FORMULA: Final = re.compile(r"\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r\n]")
-_NUMBER: Final = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?")
+_SEPARATOR: Final = re.compile(r'[,;\t"\r\n]')
+"""A spreadsheet may also split at semicolons or tabs, and find a formula behind one."""
+_NOT_TEXT: Final = re.compile(
+    r"[-+(\u2212\s]*([.\d]+(e[-+]?\d+)?|true|false)?[-)\s]*", re.IGNORECASE
+)
+_EMPTY: Final = '""'
 
 
 def rows_of(result: Any) -> Iterator[tuple[Any, ...]]:
@@ -90,24 +93,30 @@ def text_of(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
-def _cell(value: Any) -> str:
-    text = "" if value is None else text_of(value)
-    return f"'{text}" if _FORMULA.match(text) and not _NUMBER.fullmatch(text) else text
+def _cell(value: Any, is_text: bool = False) -> str:
+    if value is None:
+        return ""
+    text = guarded(text_of(value))
+    needs_quotes = _SEPARATOR.search(text) or (is_text and _NOT_TEXT.fullmatch(text))
+    return '"{}"'.format(text.replace('"', '""')) if needs_quotes else text
 
 
 def write_csv(result: Any, file: BinaryIO) -> int:
     """Write a result as CSV, and return the number of rows."""
-    text = io.TextIOWrapper(file, "utf-8", newline="")
-    try:
-        writer = csv.writer(text)
-        count = 0
-        writer.writerow(map(_cell, names_of(result)))
-        for row in rows_of(result):
-            writer.writerow(map(_cell, row))
-            count += 1
-        return count
-    finally:
-        text.detach()
+    from pyarrow import types
+
+    def write(cells: Iterable[str]) -> None:  # the csv module cannot quote single cells
+        file.write(f"{','.join(cells) or _EMPTY}\r\n".encode())
+
+    are_text = [
+        types.is_string(kind) or types.is_large_string(kind) for kind in result.schema.types
+    ]
+    write(map(_cell, names_of(result)))
+    count = 0
+    for row in rows_of(result):
+        write(map(_cell, row, are_text))
+        count += 1
+    return count
 
 
 def write_json_lines(result: Any, file: BinaryIO) -> int:

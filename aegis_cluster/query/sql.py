@@ -69,6 +69,7 @@ class _DataSet(ds.Dataset):  # type: ignore[misc]  # pyarrow has no types
     def __init__(self, table: TopicTable) -> None:
         self._table = table
         self._schema = table.schema
+        self._built_in = table.built_in
         self._used = list(filter(table.may_read, self._schema.names))
 
     @property
@@ -78,7 +79,7 @@ class _DataSet(ds.Dataset):  # type: ignore[misc]  # pyarrow has no types
     def scanner(self, columns: Sequence[str] | None = None, filter: Any = None) -> Any:
         wanted = list(columns or self._schema.names)
         needed = list(dict.fromkeys([*wanted, *named_in(filter, self._used)]))
-        bounds = bounds_of(filter, self._schema, self._table.ranges)
+        bounds = bounds_of(filter, self._schema, self._table.ranges, self._built_in)
 
         def batches() -> Iterator[Any]:
             for batch in self._table.batches(pa.schema(map(self._schema.field, needed)), bounds):
@@ -279,6 +280,7 @@ def _result(
         statement.has_star,
         may_stop=statement.has_limit,
         ordered=statement.ordered,
+        may_skip=True,
     )
     of_feeds = statement.of_feeds
     remarks = list[str]()

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from aegis_cluster.errors import Misuse, SubjectKeyMissing
 from aegis_cluster.limits import MIB
@@ -25,7 +26,7 @@ from aegis_cluster.query.bounds import Bounds
 from aegis_cluster.query.captured import declared_columns
 from aegis_cluster.query.decoding import Decoding
 from aegis_cluster.query.fields import Fields
-from aegis_cluster.query.names import PREFIX, columns_of, for_sql, stem_of
+from aegis_cluster.query.names import PREFIX, built_in_columns, columns_of, for_sql, stem_of
 from aegis_cluster.query.ordering import OrderedTexts
 from aegis_cluster.query.parser import in_threads, in_turn
 from aegis_cluster.query.records import Records
@@ -76,9 +77,12 @@ class TopicTable:
         # The built-in columns, which do not come from the payload.
         self._own = RECORD_COLUMNS | (_OF_EVENTS if settings.holds_events else {})
         self._reserved = {*self._own, *ON_REQUEST}
-        self._names = frozenset(name for name in wanted.names if name.lower() not in self._reserved)
-        self.uses_fields = wanted.takes_all or bool(self._names)
-        self._fields = Fields(wanted._replace(names=self._names, types=self._users_types()))
+        self._names = frozenset(
+            name for name in wanted.names if name.lower().removeprefix("_") not in self._reserved
+        )
+        self._contested = sorted(wanted.names - self._names)
+        """The names of built-in columns in the query, which a field would take from them."""
+        self._fields = Fields(wanted._replace(types=self._users_types()))
         self._decoding = Decoding(self.name, records.registry, is_feed=settings.kind == FEED_KIND)
         self._lock = threading.Lock()  # DuckDB reads from several threads
         self._assumed = self._confirmed = -1
@@ -93,16 +97,22 @@ class TopicTable:
         self.scans: list[Bounds] = []
         self.failure: BaseException | None = None
         """Why a scan has failed. DuckDB would pass on only its text."""
-        if self.uses_fields:
+        if self.uses_fields or self._contested:
             self._assume()
+
+    @property
+    def uses_fields(self) -> bool:
+        is_field = map(self._fields.is_used, self._fields.shapes)
+        return self._wanted.takes_all or bool(self._names) or any(is_field)
+
+    @property
+    def built_in(self) -> dict[str, str]:
+        """The built-in value of each such column; see `built_in_columns`."""
+        fields = filter(self._fields.is_used, self._fields.shapes)
+        return built_in_columns([*self._own, *ON_REQUEST], fields, self._wanted.names)
 
     def _users_types(self) -> dict[str, Any]:
         types = self._wanted.types or {}
-        if reserved := sorted(name for name in types if name.lower() in self._reserved):
-            raise Misuse(
-                f"The column {reserved[0]} has a fixed type. A field of this name is"
-                f" {PREFIX}{reserved[0]}."
-            )
         return {
             name.removeprefix(PREFIX) if stem_of(name) in self._reserved else name: kind
             for name, kind in types.items()
@@ -121,7 +131,7 @@ class TopicTable:
         self._apply_declared_types()
         for number, offsets in [each for each in self.ranges.items() if each[1]][:1]:
             self._sample({number: offsets[:_SAMPLED_OFFSETS]})
-            if self.lacks_names and not self._wanted.takes_all:
+            if (self.lacks_names or not self.uses_fields) and not self._wanted.takes_all:
                 self._sample({number: offsets[_SAMPLED_OFFSETS:][-_SAMPLED_OFFSETS:]})
                 self._is_in_order = False
 
@@ -165,6 +175,9 @@ class TopicTable:
     def _is_confirmed(self) -> bool:
         shapes = (self._fields.shapes.get(name) for name in self._names)
         is_fixed = all(type(s) is Scalar and s.is_forced and s.has_values for s in shapes)
+        # A record that was left out may have a field with the name of a built-in column.
+        if self._contested and (self.uses_fields or (self._wanted.may_skip and not self._is_large)):
+            is_fixed = False
         return self._confirmed == self._fields.version or (is_fixed and not self._wanted.takes_all)
 
     def learn(self) -> None:
@@ -219,7 +232,7 @@ class TopicTable:
         return TopicTable(records, self._wanted)
 
     def may_read(self, column: str) -> bool:
-        return column in self._reserved or self._fields.is_used(column)
+        return column in self.built_in or self._fields.is_used(column)
 
     def text_in_json(self) -> list[tuple[Path, str]]:
         """The named fields whose text a schema has given another type, and its name."""
@@ -236,7 +249,7 @@ class TopicTable:
             self._fields.show_as_text(paths)
 
     def _columns(self) -> dict[str, str]:
-        return columns_of(self._fields.shapes, self._wanted.names, self._reserved)
+        return columns_of(self._fields.shapes, self._wanted.names, self.built_in)
 
     @property
     def schema(self) -> Any:
@@ -249,8 +262,10 @@ class TopicTable:
             column: for_sql(arrow_type(fields.shown[name]), spelled if fields.is_used(name) else ())
             for column, name in self._columns().items()
         }
-        extra = {name: kind for name, kind in ON_REQUEST.items() if name in named}
-        return pa.schema(self._own | types | extra)
+        built_in = self.built_in.items()
+        own = {column: self._own[name] for column, name in built_in if name in self._own}
+        extra = {c: ON_REQUEST[name] for c, name in built_in if name in ON_REQUEST and c in named}
+        return pa.schema(own | types | extra)
 
     def remarks(self) -> Iterator[str]:
         losses = NulledValues()
@@ -282,7 +297,8 @@ class TopicTable:
             if unnamed := [column for column in fields if not self.may_read(column)]:
                 raise Misuse(f"The query has to name the column {unnamed[0]}, or to have a *.")
             ranges = self._records.within(bounds)
-            parts = self._records.parts(ranges, bounds, with_more="headers" in schema.names)
+            with_headers = "headers" in map(self.built_in.get, schema.names)
+            parts = self._records.parts(ranges, bounds, with_more=with_headers)
             if self._records.events is not None:
                 parts = self._unless_unreadable(parts, schema.names)
             for part, arrays in self._checked(parts, fields.values(), losses):
@@ -300,8 +316,9 @@ class TopicTable:
 
     def reads_data(self, columns: Iterable[str]) -> bool:
         """Whether these columns have anything of the payloads."""
-        is_of_data = (name == "payload" or name not in self._reserved for name in columns)
-        return self._wanted.takes_all or any(is_of_data)
+        return self._wanted.takes_all or not {None, "payload"}.isdisjoint(
+            map(self.built_in.get, columns)
+        )
 
     def _unless_unreadable(
         self, parts: Iterator[PartitionRecords], columns: Collection[str]
@@ -310,7 +327,9 @@ class TopicTable:
         assert self._records.events is not None
         reads_data = self.reads_data(columns)
         lacks_upcasters = self._records.events.lacks_upcasters
-        if lacks_upcasters and (reads_data or events.UPCAST_COLUMNS & {*columns}):
+        if lacks_upcasters and (
+            reads_data or events.UPCAST_COLUMNS & {*map(self.built_in.get, columns)}
+        ):
             raise Misuse(
                 f"The application has upcasters for {self.name}, which this query would bypass."
                 f" {_GIVE_STORE}"
@@ -351,10 +370,11 @@ class TopicTable:
         arrays: Any,
         losses: NulledValues,
     ) -> Any:
+        built_in = self.built_in
         columns = [
             arrays[fields[c.name]].view(c.type)
             if c.name in fields
-            else self._column(c, part, losses)
+            else self._column(c.with_name(built_in[c.name]), part, losses)
             for c in schema
         ]
         return pa.RecordBatch.from_arrays(columns, schema=schema)
@@ -371,7 +391,11 @@ class TopicTable:
         names: None: only learn, and go on if the columns change.
         """
         if not self.uses_fields:
-            yield from ((part, {}) for part in parts)
+            for part in parts:
+                self._look_for_contested(part)
+                if names is not None and self.uses_fields:
+                    raise Mismatch
+                yield part, {}
             return
         fields = self._fields
         version = self._assumed
@@ -390,6 +414,15 @@ class TopicTable:
                 if arrays is None:
                     arrays = fields.columns(names or (), objects, losses)
             yield part, arrays
+
+    def _look_for_contested(self, part: PartitionRecords) -> None:
+        """Learn of a field with the name of a built-in column, without parsing other records."""
+        if self._contested:
+            values = part.rows.values
+            pattern = rf'(?i)"({"|".join(self._contested)})"\s*:'
+            if pc.any(pc.match_substring_regex(values.array, pattern)).as_py():
+                with self._lock:
+                    self._fields.learn(self._decoding.json(part, NulledValues())[0], NulledValues())
 
     def _json(
         self, part: PartitionRecords, losses: NulledValues

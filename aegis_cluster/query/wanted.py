@@ -23,6 +23,7 @@ class WantedColumns(NamedTuple):
     tables: those of a CDC topic that it asks for; none: all.
     event_types: those of an event store that it asks for; none: all.
     ordered: the names whose values it sorts, or compares by size.
+    may_skip: its conditions may keep records from being read.
     """
 
     names: frozenset[str] = frozenset()
@@ -32,6 +33,7 @@ class WantedColumns(NamedTuple):
     tables: Collection[str] = ()
     ordered: frozenset[str] = frozenset()
     event_types: Collection[str] = ()
+    may_skip: bool = False
 
     def takes(self, event_type: str) -> bool:
         return not self.event_types or event_type in self.event_types

@@ -162,7 +162,8 @@ def test_a_named_column_is_looked_for_in_old_payloads_only_if_need_be():
     ],
 )
 def test_bounds_are_as_narrow_as_their_condition(condition, bounds):
-    assert bounds_of(condition, pa.schema(RECORD_COLUMNS), range(3)) == bounds
+    built_in = {name: name for name in RECORD_COLUMNS}
+    assert bounds_of(condition, pa.schema(RECORD_COLUMNS), range(3), built_in) == bounds
 
 
 def test_batches_outside_the_times_are_not_decoded(monkeypatch):

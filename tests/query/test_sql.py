@@ -146,10 +146,10 @@ def test_payloads_that_only_look_like_objects_do_not_shift_others(engine, topic)
 def test_names_that_clash_get_columns_of_their_own(engine, topic):
     payload = {"key": 1, "Time": 2, "a": 3, "A": 4, 'q"uote': 5, "d.o.t": 6, "": 7}
     filled(engine, topic, [Message(key="k", payload=payload, headers={"h": "v"})])
-    (row,) = engine.sql(f'FROM {topic} WHERE "d.o.t" = 6').drop_columns("time").to_pylist()
+    (row,) = engine.sql(f'FROM {topic} WHERE "d.o.t" = 6').drop_columns("_time").to_pylist()
     assert json.loads(row.pop("payload")) == payload
     assert row == {
-        "partition": 0, "offset": 0, "key": "k", "payload_key": 1, "payload_Time": 2, "a": 3,
+        "partition": 0, "offset": 0, "_key": "k", "key": 1, "Time": 2, "a": 3,
         "payload_A": 4, 'q"uote': 5, "d.o.t": 6,
     }  # fmt: skip
     assert rows(engine, f"SELECT headers['h'], payload->>'a' FROM {topic}") == [("v", "3")]

@@ -180,7 +180,7 @@ def test_a_user_declares_types():
         (date(2026, 3, 1), 7)
     ]
     assert topic.remarks == ["A type is declared for t.typo, but no message has a value there."]
-    for wrong in ({"x": "MONEY"}, {"x": "DECIMAL(39)"}, {"key": "INT"}, {"": "INT"}):
+    for wrong in ({"x": "MONEY"}, {"x": "DECIMAL(39)"}, {"": "INT"}):
         with pytest.raises(Misuse):
             topic.sql("FROM t", **wrong)
 
@@ -232,3 +232,18 @@ def test_show_tables_and_explain(engine, topic):
     for words in ("/* é */ explain", "EXPLAIN ANALYZE", "EXPLAIN (FORMAT json)"):
         plan = engine.sql(f"{words} SELECT sum(n) FROM {topic} WHERE offset < ?", [5])
         assert "sum" in plan["explain_value"][0].as_py()
+
+
+@pytest.mark.parametrize("name", ["time", "offset", "partition", "key", "payload", "headers"])
+@pytest.mark.parametrize("place", [0, 50, 100])
+def test_a_field_takes_its_name_from_a_built_in_column(name, place):
+    payloads = [{"a": 1}] * 100
+    topic = StoredTopic.of([*payloads[:place], {name: -7}, *payloads[place:]])
+    for query in (
+        f'SELECT min("{name}") FROM t',
+        f'SELECT min("{name}") FROM t WHERE a IS NULL',
+        f"SELECT min(payload_{name}) FROM t",
+        f'SELECT "{name}" FROM t WHERE "{name}" IS NOT NULL AND _offset = {place}',
+    ):
+        assert topic.rows(query) == [(-7,)], query
+    assert topic.rows(f'SELECT count(*) FROM t WHERE "{name}" = -7') == [(1,)]

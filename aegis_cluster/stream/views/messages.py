@@ -26,7 +26,7 @@ from aegis_cluster.query.records import PartitionRecords, Records
 from aegis_cluster.query.remarks import NulledValues
 from aegis_cluster.query.rows import BinaryColumn, Rows
 from aegis_cluster.query.shapes import Mismatch
-from aegis_cluster.query.table import RECORD_COLUMNS, TopicTable
+from aegis_cluster.query.table import ON_REQUEST, TopicTable
 from aegis_cluster.query.wanted import WantedColumns, types_by_topic
 from aegis_cluster.schemas.payloads import Payloads
 from aegis_cluster.stream.other_sources import StoredMessage
@@ -164,13 +164,14 @@ class TopicInput:
     def settle(self) -> None:
         self._table.begin()
         names = {name.lower() for name in self._view.names}
+        self._built_in = self._table.built_in
         fields = [
             field
             for field in self._table.schema
             if self._table.may_read(field.name)
             if self._view.has_star
-            or field.name in {*names, "offset"}
-            or field.name not in (*RECORD_COLUMNS, *self._event_columns)
+            or field.name in names
+            or self._built_in.get(field.name) in (None, "offset", *ON_REQUEST)
         ]
         self._schema = pa.schema(fields)
         types = syntax.parser().from_arrow(self._schema.empty_table()).types
@@ -182,8 +183,9 @@ class TopicInput:
             filter(self._is_named, self._schema.names)
         ):
             self._refuse_encrypted(messages)
-        part = _part_of(messages, with_headers="headers" in self._schema.names)
-        schema = pa.schema(field for field in self._schema if field.name not in self._event_columns)
+        built_in = self._built_in.get
+        part = _part_of(messages, with_headers="headers" in map(built_in, self._schema.names))
+        schema = pa.schema(f for f in self._schema if built_in(f.name) not in self._event_columns)
         try:
             with self._noting_example(messages):
                 batch = self._table.converted(part, schema, self._losses)
@@ -195,9 +197,10 @@ class TopicInput:
         return {column: self._array(column.name, messages, batch) for column in self.columns}
 
     def _array(self, name: str, messages: Any, converted: Any) -> Any:
-        if name in self._event_columns:
-            return event_columns.column(messages, name)
-        return messages[name] if name == "partition" else converted[name]
+        built_in = self._built_in.get(name, "")
+        if built_in in self._event_columns:
+            return event_columns.column(messages, built_in)
+        return messages[built_in] if built_in == "partition" else converted[name]
 
     def _is_named(self, column: str) -> bool:
         return column.lower() in map(str.lower, self._view.names)

@@ -14,6 +14,7 @@ from aegis_cluster.cdc.sqlite.file import BUSY_TIMEOUT_S, CANDIDATE
 from aegis_cluster.cdc.sqlite.schema import LOG, describe, user_tables
 from aegis_cluster.cdc.sqlite.table_rows import text_of
 from aegis_cluster.cdc.verify.holds import SnapshotPosition
+from aegis_cluster.databases.address import sqlite_path
 from aegis_cluster.databases.errors import is_unavailable
 from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
 from aegis_cluster.schemas.catalog import SQLITE, Catalog
@@ -50,7 +51,7 @@ class SQLiteSession(SourceSession):
     title = "SQLite"
 
     def __init__(self, address: str) -> None:
-        path = Path(address.removeprefix("sqlite:")).expanduser()
+        path = Path(sqlite_path(address)).expanduser()
         if not path.is_file():
             raise SourceError(f"There is no database at {path}")
         self._connection = sqlite3.connect(
