@@ -19,6 +19,8 @@ import msgspec
 
 from aegis_cluster.wire.types import restored
 
+_FLOAT_DIGITS: Final = 15
+
 
 class Number(float):
     """A float with the JSON text from which it was read."""
@@ -36,6 +38,15 @@ def number(text: str) -> float:
     """Read a number of JSON that has a fraction or an exponent."""
     value = float(text)
     return value if write(value) == text.encode() else Number(text)
+
+
+def is_rounded(text: str) -> bool:
+    """Whether a float would change the digits of a number."""
+    if len(text) <= _FLOAT_DIGITS:
+        return False
+    exact = Decimal(text)
+    places = len(exact.as_tuple().digits) - 1
+    return exact not in (Decimal(repr(float(text))), Decimal(f"{float(text):.{places}e}"))
 
 
 def decimal_of(value: float | Decimal) -> Decimal:

@@ -55,7 +55,10 @@ class FakeEngine:
     def messages(self, topic: str) -> list[ReceivedMessage]:
         return [message for partition in self.topics[topic] for message in partition]
 
-    async def create_topic(self, name: str, config: TopicConfig, *, exist_ok: bool) -> None:
+    async def create_topic(
+        self, name: str, config: TopicConfig | None = None, *, exist_ok: bool
+    ) -> None:
+        config = config or TopicConfig()
         config.settings()
         if name in self.topics and not exist_ok:
             raise TopicExists(f"topic {name} exists")

@@ -55,7 +55,7 @@ def said(directory: Directory, *arguments: str, code: int = 1, **options: Any) -
 
 BAD_FILES = {
     "latin.csv": ("a,b\né,2\n".encode("latin-1"), "--encoding cp1252"),
-    "sheet.csv": (b"PK\x03\x04" + bytes(99), "a zip archive"),
+    "sheet.csv": (b"PK\x03\x04" + bytes(99), "Save a spreadsheet as CSV"),
     "binary.csv": (random.Random(1).randbytes(3_000), "not UTF-8"),
     "zeros.jsonl": (bytes(3_000), "line 1"),
     "cut.csv.gz": (gzip.compress(CSV.encode() * 999)[:60], "damaged or cut"),
@@ -96,7 +96,7 @@ def test_standard_input_can_be_resumed_at_the_line_where_it_stopped(
     ):
         assert process.wait(60) == 0
     found = [message["payload"]["a"] for message in directory.consume(topic)]
-    assert found == ["1", "3", "5"]
+    assert found == [1, 3, 5]
 
 
 def test_a_directory_and_a_missing_file_are_refused_and_an_empty_device_is_read(

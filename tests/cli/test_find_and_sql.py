@@ -60,7 +60,7 @@ def test_what_consume_prints_is_published_whole(aegis, directory, tmp_path):
         )
     assert copies == ours
     assert [row[:2] for row in copies] == [(m.key, m.payload) for m in MESSAGES]
-    assert "With --format messages" in aegis("publish", "copy", "all").err
+    assert "With --format messages" in aegis("publish", "copy", "all", "--format", "json").err
     (tmp_path / "bad").write_text('{"payload": 1}\n{"payload": 1, "header": {}}\n')
     error = aegis("publish", "copy", "bad", "--format", "messages", code=1).err
     assert "line 2: has the field 'header'" in error

@@ -45,10 +45,10 @@ def test_a_csv_file_is_published_with_keys(
     assert result["records"] == 4
     assert result["partitions"] == {"0": 4}
     assert [(m.key, m.payload) for m in flights.messages("flights")] == [
-        ("N1", {"tail": "N1", "dep": "517"}),
-        (None, {"tail": "NA", "dep": "533"}),
-        (None, {"tail": "", "dep": "542"}),
-        ("N2", {"tail": "N2", "dep": ""}),
+        ("N1", {"tail": "N1", "dep": 517}),
+        (None, {"tail": "NA", "dep": 533}),
+        (None, {"tail": None, "dep": 542}),
+        ("N2", {"tail": "N2", "dep": None}),
     ]
 
 
@@ -56,12 +56,12 @@ def test_a_file_without_a_header_gets_its_columns_from_an_option(
     flights: FakeEngine, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "f.csv").write_text("N1,517\n")
-    assert run(["publish", "flights", "f.csv"]) == 0
+    assert run(["publish", "flights", "f.csv"]) == 1
     assert "give --columns" in capsys.readouterr().err
     assert run(["publish", "flights", "f.csv", "--columns", "tail,tail"]) == 2
     assert run(["publish", "flights", "f.csv", "--columns", "tail, dep", "--key", "tail"]) == 0
     (message,) = flights.messages("flights")
-    assert (message.key, message.payload) == ("N1", {"tail": "N1", "dep": "517"})
+    assert (message.key, message.payload) == ("N1", {"tail": "N1", "dep": 517})
 
 
 def test_columns_of_a_csv_file_get_their_declared_types(flights, tmp_path, capsys):
@@ -87,8 +87,6 @@ def test_columns_of_a_csv_file_get_their_declared_types(flights, tmp_path, capsy
         ("7", 7, "01234", Decimal("9.50"), 1000.0, True, at.date(), at)
     )
     assert list(second.payload.values()) == [8, "01235", None, None, False, None, None]
-    assert run(["publish", "flights", "f.csv"]) == 0
-    assert "Numbers in id, zip, price, rate are stored as text" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -97,7 +95,7 @@ def test_columns_of_a_csv_file_get_their_declared_types(flights, tmp_path, capsy
         ("a=INT", "1.5", 1, "line 2: 'a' is '1.5', which does not fit INT"),
         ("a=INT", "1_0", 1, "does not fit"),
         ("a=INT", "9" * 19, 1, "does not fit"),
-        ("a=DOUBLE", "nan", 1, "--null-value"),
+        ("a=DOUBLE", "inf", 1, "--null-value"),
         ("a=DECIMAL(4,2)", "1.005", 1, "does not fit"),
         ("a=DECIMAL(4,2)", "100", 1, "does not fit"),
         ("a=DATE", "05/01/2031", 1, "does not fit"),
@@ -134,12 +132,15 @@ def test_a_dash_means_standard_input(
     assert "not both" in capsys.readouterr().err
 
 
-def test_an_empty_file_for_a_missing_topic_is_a_failure(
-    engine: FakeEngine, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    (tmp_path / "empty.txt").write_text("")
-    assert run(["publish", "nowhere", "--file", "empty.txt"]) == 1
-    assert "there is no topic nowhere" in capsys.readouterr().err
+def test_a_missing_topic_is_created_for_a_file_that_can_be_read(engine, tmp_path, capsys):
+    assert run(["publish", "new", "-"]) == 1
+    assert "there is no topic new" in capsys.readouterr().err
+    (tmp_path / "a.csv").write_text("a;b\n1,5;2\n")
+    assert run(["publish", "new", "a.csv"]) == 1
+    assert not engine.topics
+    assert run(["publish", "new", "a.csv", "--decimal", "comma"]) == 0
+    assert "created new, which keeps messages for" in capsys.readouterr().err
+    assert [message.payload for message in engine.messages("new")] == [{"a": 1.5, "b": 2}]
 
 
 def test_an_empty_file_for_an_existing_topic_publishes_nothing(
@@ -194,7 +195,7 @@ COMPACTED = TopicConfig(cleanup="compact")
             "3," + "x" * 99,
             "3,x",
             LIMITED,
-            "makes a message of 126 bytes, over the limit of t: 100",
+            "makes a message of 124 bytes, over the limit of t: 100",
         ),
         ("a.csv", ",x", "3,x", COMPACTED, "has no key, which t needs"),
         ("a.jsonl", '{"id": 3', '{"id": 3}', None, "is not JSON"),
@@ -284,7 +285,7 @@ def test_the_last_line_describes_the_format_that_was_read(
     flights: FakeEngine, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "a.csv").write_bytes("id;größe\n1;5,5\n".encode("cp1252"))
-    assert run(["publish", "flights", "a.csv", "--encoding", "windows-1252"]) == 0
+    assert run(["publish", "flights", "a.csv", "--encoding", "windows-1252", "--text"]) == 0
     printed = capsys.readouterr().out
     assert printed.startswith("published 1 record to flights in ")
     assert printed.endswith(", read as CSV with semicolons, 2 columns, in cp1252\n")

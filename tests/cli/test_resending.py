@@ -38,9 +38,10 @@ def found(aegis):
 
 
 def test_numbers_keep_their_digits(aegis):
+    stored = DIGITS.replace("1.123456789012345678", '"1.123456789012345678"')  # as a decimal
     aegis("publish", "t", "in.jsonl", file=DIGITS)
     aegis("publish", "t", "in.jsonl", "--format", "messages", file=aegis("find", "t", "--json").out)
-    assert aegis("consume", "t", "--from", "0", "--to-end").out.count(DIGITS) == 2
+    assert aegis("consume", "t", "--from", "0", "--to-end").out.count(stored) == 2
     aegis("event", "append", "s", "--type", "T", "--data", DIGITS, "--metadata", DIGITS)
     assert aegis("event", "load", "s", "--json").out.count(DIGITS) == 2
 

@@ -12,10 +12,10 @@ number; nothing is skipped, guessed or replaced silently.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from aegis_cluster.cli.records.key import KeyField
-from aegis_cluster.cli.records.kinds import AUTO, FORMATS, decided, format_of, might_be_json
+from aegis_cluster.cli.records.kinds import AUTO, FORMATS, TABLES, decided, format_of, likely_format
 from aegis_cluster.cli.records.lines import from_line, numbered, text_rows
 from aegis_cluster.cli.records.parquet import parquet_rows
 from aegis_cluster.cli.records.row import BadInput, Row
@@ -25,45 +25,43 @@ from aegis_cluster.cli.records.source import (
     Source,
     open_source,
 )
-from aegis_cluster.cli.records.table import CsvInput
+from aegis_cluster.cli.records.table import CsvInput, Layout
 from aegis_cluster.cli.records.values import document_values, line_values
 
 __all__ = [
-    "AUTO", "FORMATS", "LINE_BYTES_MAX", "STANDARD_INPUT", "BadInput", "KeyField", "Row", "Source",
-    "decided", "format_of", "open_source", "read_rows",
+    "AUTO", "FORMATS", "LINE_BYTES_MAX", "STANDARD_INPUT", "TABLES", "BadInput", "KeyField",
+    "Layout", "Row", "Source", "decided", "format_of", "open_source", "read_rows",
 ]  # fmt: skip
 
 
 def read_rows(
     source: Source,
     kind: str,
+    layout: Layout | None = None,
     *,
-    separator: str | None = None,
     first: int = 1,
-    columns: Sequence[str] = (),
+    makes_decimals: bool = False,
 ) -> Iterator[Row]:
-    """The rows of a source in order. Raises `BadInput` at the first invalid one.
+    """Yield the rows of a source in order. Raises `BadInput` at the first invalid one.
 
-    separator: of a CSV file; None to find it out.
     first: the line at which to start, or in a JSON document the number of the value. The header is
         read in any case.
-    columns: the names for a CSV file without a header.
+    makes_decimals: a number of JSON that a float would round becomes a `Decimal`.
     """
     form = decided(source, kind)
-    if form in ("csv", "tsv"):
-        table = CsvInput(source, separator, preferred="\t" if form == "tsv" else ",", names=columns)
+    if form in TABLES:
+        table = CsvInput(source, layout or Layout(), preferred="\t" if form == "tsv" else ",")
         source.form = table.described
         yield from table.rows(first)
     elif form == "parquet":
         yield from parquet_rows(source, first)
     elif form == "json":
-        yield from document_values(source, first)
+        yield from document_values(source, first, makes_decimals=makes_decimals)
     elif form == "jsonl":
         source.form = "JSON Lines"
-        lines = from_line(numbered(source.with_line_ends()), first)
-        was_guessed = kind == AUTO and format_of(source.name) == "lines"
-        yield from line_values(source, lines, is_guess=was_guessed)
+        lines = from_line(numbered(source), first)
+        yield from line_values(source, lines, makes_decimals=makes_decimals)
     else:
-        was_meant = kind == AUTO and might_be_json(source)
-        source.form = "plain lines" + (" (--format jsonl reads JSON)" if was_meant else "")
-        yield from text_rows(from_line(numbered(source.stream), first))
+        likely = likely_format(source) if kind == AUTO else None
+        source.form = "plain lines" + (f" (see --format {likely})" if likely else "")
+        yield from text_rows(source, from_line(numbered(source, "\n"), first))

@@ -4,16 +4,11 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from datetime import date, datetime
 from decimal import Decimal
 from functools import partial
-from typing import TYPE_CHECKING, Final
-
-from aegis_cluster.cli.records.table import shortened
-
-if TYPE_CHECKING:
-    from aegis_cluster.cli.records.row import Row
+from typing import Final, NamedTuple
 
 _INTEGER: Final = re.compile(r"[-+]?[0-9]+")
 _DECIMAL: Final = re.compile(r"[-+]?(?=\.?[0-9])([0-9]*)(?:\.([0-9]*))?")
@@ -65,10 +60,11 @@ PARSERS: Final[dict[str, Callable[[str], object]]] = {
     **dict.fromkeys(("DOUBLE", "FLOAT"), _float),
     **dict.fromkeys(("DECIMAL", "NUMERIC"), _decimal),
     **dict.fromkeys(("BOOLEAN", "BOOL"), _boolean),
+    **dict.fromkeys(("TEXT", "VARCHAR"), str),
     "DATE": date.fromisoformat,
     "TIMESTAMP": datetime.fromisoformat,
 }
-TYPE_NAMES: Final = "INT, DOUBLE, DECIMAL, DECIMAL(10,2), BOOLEAN, DATE or TIMESTAMP"
+TYPE_NAMES: Final = "TEXT, INT, DOUBLE, DECIMAL, DECIMAL(10,2), BOOLEAN, DATE or TIMESTAMP"
 
 
 def _parser(type_name: str) -> Callable[[str], object]:
@@ -81,43 +77,21 @@ def _parser(type_name: str) -> Callable[[str], object]:
     return PARSERS[type_name]
 
 
-class ColumnTypes:
-    """The declared types of a file's columns. Raises `ValueError` for a wrong declaration.
+class DeclaredType(NamedTuple):
+    name: str
+    parse: Callable[[str], object]
 
-    declarations: each as `COLUMN=TYPE`.
-    null_values: texts that mean null in these columns, as an empty one does.
-    """
-
-    def __init__(self, declarations: Iterable[str], null_values: Iterable[str] = ()) -> None:
-        self._null_values = {*null_values, ""}
-        self._columns: dict[str, tuple[str, Callable[[str], object]]] = {}
-        for declaration in declarations:
-            column, _, type_name = (part.strip() for part in declaration.rpartition("="))
-            if not column or column in self._columns:
-                raise ValueError(f"give each column once, as in amount=INT, not {declaration!r}")
-            self._columns[column] = type_name.upper(), _parser(type_name.upper())
-
-    def __bool__(self) -> bool:
-        return bool(self._columns)
-
-    def convert(self, row: Row) -> Row:
-        """Return a row of strings with its typed values. Raises `BadInput`."""
-        fields = dict(row.value)
-        for column, (type_name, parse) in self._columns.items():
-            if column not in fields:
-                known = shortened(map(repr, fields))
-                raise row.bad(f"has no column {column!r} for --type; its columns: {known}")
-            text = fields[column].strip()
-            try:
-                fields[column] = None if text in self._null_values else parse(text)
-            except ValueError:
-                raise row.bad(
-                    f"{column!r} is {text!r:.60}, which does not fit {type_name} (if it means that"
-                    " there is no value, give it as --null-value)"
-                ) from None
-        return row._replace(value=fields)
+    @property
+    def is_number(self) -> bool:
+        return self.name.startswith(("INT", "BIGINT", "DOUBLE", "FLOAT", "DECIMAL", "NUMERIC"))
 
 
-def numeric_columns(fields: Mapping[str, str]) -> list[str]:
-    """Return the columns in which a row has numbers."""
-    return [column for column, text in fields.items() if _FLOAT.fullmatch(text)]
+def declared_types(declarations: Iterable[str]) -> dict[str, DeclaredType]:
+    """Read declarations such as `amount=INT`. Raises `ValueError` for a wrong one."""
+    columns = {}
+    for declaration in declarations:
+        column, _, type_name = (part.strip() for part in declaration.rpartition("="))
+        if not column or column in columns:
+            raise ValueError(f"give each column once, as in amount=INT, not {declaration!r}")
+        columns[column] = DeclaredType(type_name.upper(), _parser(type_name.upper()))
+    return columns

@@ -8,8 +8,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.cli.records.lines import text_of
-
 if TYPE_CHECKING:
     from aegis_cluster.cli.records.lines import Line
 
@@ -19,6 +17,7 @@ SPACED_QUOTE: Final = re.compile(r' +"')
 
 _SEPARATOR_LINE: Final = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 """The line that Excel may write before a table, to name the separator."""
+_BLANK: Final = "".join(SEPARATORS) + " \r\n"
 _SAMPLE_LINES: Final = 100
 """The number of lines in which to look for the first two rows."""
 
@@ -47,10 +46,10 @@ def dialect_of(
     Raises `BadInput`.
     """
     sample = _first_rows(lines)
-    if sample and (declared := _SEPARATOR_LINE.fullmatch(text_of(sample[0]))):
+    if sample and (declared := _SEPARATOR_LINE.fullmatch(sample[0][1])):
         separator = separator or declared[1]
         sample = sample[1:] + _first_rows(lines)
-    texts = [raw.decode(errors="replace") for _, raw in sample]
+    texts = [text for _, text in sample if text.strip(_BLANK)]
     separator = separator or _separator(texts, [preferred, *SEPARATORS])
     rows = _parsed(texts, Dialect(separator, has_spaces=False))
     return Dialect(separator, _has_spaces(rows)), chain(sample, lines)
@@ -62,8 +61,8 @@ def _first_rows(lines: Iterator[Line]) -> list[Line]:
     rows = quotes = 0
     while rows < 2 and len(sample) < _SAMPLE_LINES and (line := next(lines, None)):
         sample.append(line)
-        quotes += line[1].count(b'"')
-        rows += quotes % 2 == 0 and not line[1].isspace()
+        quotes += line[1].count('"')
+        rows += quotes % 2 == 0 and bool(line[1].strip(_BLANK))
     return sample
 
 

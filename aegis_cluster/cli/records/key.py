@@ -34,6 +34,8 @@ class KeyField:
             raise row.bad(f"has no field {self.field!r} for the key; its fields: {known}")
         key = row.value[field]
         if isinstance(key, bool) or not isinstance(key, str | int | None):
-            raise row.bad(f"the key {json.dumps(key)} is neither text nor a whole number")
+            raise row.bad(
+                f"the key {json.dumps(key, default=str)} is neither text nor a whole number"
+            )
         text = "" if key is None else str(key)
         return None if text in self._none_values else text

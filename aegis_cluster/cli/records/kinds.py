@@ -1,10 +1,8 @@
-"""Decides the format of an input by its name and its first lines.
+"""Decides the format of an input by its name.
 
 Suffixes such as `.gz` and `.txt` after the real one are ignored (`orders.csv.gz`). A `.json` file
-may be one document or have one value per line, which its first line shows. A file without a known
-suffix is JSON Lines if its first lines are all JSON objects, a document if they are the
-beginning of one, and plain lines otherwise. A pipe is always read as plain lines. A Parquet file is
-known by its first bytes.
+may be one document or have one value per line, which its first line shows. A Parquet file is known
+by its first bytes.
 """
 
 from __future__ import annotations
@@ -14,12 +12,14 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.cli.records.values import begins_a_document
+from aegis_cluster.cli.records.dialect import SEPARATORS
+from aegis_cluster.cli.records.row import BadInput
 
 if TYPE_CHECKING:
     from aegis_cluster.cli.records.source import Source
 
 FORMATS: Final = ("csv", "tsv", "json", "jsonl", "lines", "parquet")
+TABLES: Final = ("csv", "tsv")
 AUTO: Final = "auto"
 
 SUFFIXES: Final = {
@@ -30,15 +30,14 @@ SUFFIXES: Final = {
 }
 _NO_FORMAT_SUFFIX: Final = re.compile(r"\.(gz|gzip|txt|bak|old|orig|\d+)")
 """Suffixes that may follow the one that names the format."""
-_JSON: Final = re.compile(rb'\s*(\{\s*["}]|\[\s*\{)')
-_OPENS: Final = re.compile(rb"\s*[\[{]\s*\n")
+_JSON: Final = re.compile(r'\s*(\[\s*)?\{\s*"')
+_NAME: Final = re.compile(r'"?[^\W\d][\w.-]*( \w+)?"?')
+_OPENS: Final = re.compile(r"\s*[\[{]\s*\n")
 """A first line that only a document has."""
-_NONE: Final = object()
-"""The value of text that is not JSON."""
 
 
 def format_of(name: str) -> str:
-    """The format by the name of a file; plain lines if the name has no known suffix."""
+    """Return the format by the name of a file; plain lines if the name has no known suffix."""
     suffixes = [suffix.lower() for suffix in Path(name).suffixes]
     while suffixes and _NO_FORMAT_SUFFIX.fullmatch(suffixes[-1]):
         suffixes.pop()
@@ -46,49 +45,52 @@ def format_of(name: str) -> str:
 
 
 def decided(source: Source, kind: str) -> str:
-    """One of `FORMATS`, where "json" is a document: values that may span lines. Raises `BadInput`,
-    as reading does."""
-    if kind == AUTO and source.is_parquet:
+    """Return one of `FORMATS`, where "json" is a document: values that may span lines. Raises
+    `BadInput`, as reading does."""
+    if kind == "parquet" or (kind == AUTO and source.is_parquet):
         return "parquet"
+    head = source.head
     promised = format_of(source.name) if kind == AUTO else kind
     if promised == "json":
-        return "jsonl" if _is_value_a_line(source.head) else "json"
-    if kind == AUTO and promised == "jsonl" and _OPENS.match(source.head):
+        return "jsonl" if _is_value_a_line(head) else "json"
+    if kind == AUTO and promised == "jsonl" and _OPENS.match(head):
         return "json"
-    if kind == AUTO and promised == "lines" and source.size is not None:
-        return _by_content(source.head, is_whole=len(source.head) == source.size)
+    is_unnamed = kind == AUTO and promised == "lines" and source.size is not None
+    if is_unnamed and (likely := likely_format(source)):
+        raise BadInput(
+            f"looks like {likely.upper()}, but its name does not say so; give --format {likely},"
+            " or --format lines for a message of each line as it is"
+        )
     return promised
 
 
 def format_of_objects(source: Source) -> str:
     """For JSON objects: one in each line, unless `jq` or an editor has made a document of them."""
-    return "json" if _OPENS.match(source.head) or source.head.lstrip()[:1] == b"[" else "jsonl"
+    return "json" if _OPENS.match(source.head) or source.head.lstrip()[:1] == "[" else "jsonl"
 
 
-def might_be_json(source: Source) -> bool:
-    """Whether lines that are read as text look like JSON values."""
-    return bool(_JSON.match(source.head))
+def likely_format(source: Source) -> str | None:
+    """Return what the user may have meant, for an input that would be read as plain lines."""
+    if _JSON.match(source.head):
+        return "json"
+    return "csv" if _is_table(source.head) else None
 
 
-def _by_content(head: bytes, *, is_whole: bool) -> str:
-    if not _JSON.match(head):
-        return "lines"
-    if not _is_value_a_line(head):
-        return "json" if begins_a_document(head, is_whole=is_whole) else "lines"
-    whole = head[: head.rfind(b"\n") + 1] or head
-    objects = (isinstance(_value(line), dict) for line in whole.splitlines() if line.strip())
-    return "jsonl" if all(objects) else "lines"
+def _is_table(head: str) -> bool:
+    """Whether the first lines have equally many separators, the first one between names."""
+    header, *rows = head.splitlines()[:3] or [""]
+    return bool(rows) and any(
+        separator in header
+        and all(_NAME.fullmatch(name) for name in header.split(separator))
+        and all(row.count(separator) >= header.count(separator) for row in rows)
+        for separator in SEPARATORS
+    )
 
 
-def _is_value_a_line(head: bytes) -> bool:
+def _is_value_a_line(head: str) -> bool:
     """Whether the first line is a complete JSON value. A single array is a document."""
-    first, _, rest = head.lstrip().partition(b"\n")
-    value = _value(first)
-    return bool(rest.strip()) if isinstance(value, list) else value is not _NONE
-
-
-def _value(line: bytes) -> object:
+    first, _, rest = head.lstrip().partition("\n")
     try:
-        return json.loads(line)
+        return not isinstance(json.loads(first), list) or bool(rest.strip())
     except (ValueError, RecursionError):
-        return _NONE
+        return False

@@ -30,6 +30,8 @@ class Row(NamedTuple):
     """The number of lines that it spans."""
     unit: str = "line"
     """The unit of `line`."""
+    separator: str = ""
+    """That of a CSV file's fields."""
 
     @property
     def next_line(self) -> int:

@@ -15,10 +15,11 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from operator import eq
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
+from aegis_cluster.basics.text.cells import unguarded
 from aegis_cluster.cli.records.dialect import SEPARATORS, SPACED_QUOTE, dialect_of, fits, named
-from aegis_cluster.cli.records.lines import TOO_LONG, from_line, numbered, text_of
+from aegis_cluster.cli.records.lines import TOO_LONG, from_line, numbered
 from aegis_cluster.cli.records.row import BadInput, Row
 from aegis_cluster.cli.records.source import LINE_BYTES_MAX
 
@@ -28,36 +29,57 @@ if TYPE_CHECKING:
 
 NAMES_SHOWN: Final = 10
 EMPTY: Final = "row without any value was skipped"
+REPEATED: Final = "repeated header was skipped"
 _NAME_THEM: Final = "if the file has no header, give --columns"
-NO_HEADER: Final = f"header that looks like a row of values ({_NAME_THEM})"
 _VALUE: Final = re.compile(r"[-+$€£]?\d[-+\d.,:/ TZ%]*|[^@ ]+@[^@ ]+\.\w+|https?://.*")
 """A number, time or address, which is rarely the name of a column."""
-_ABOVE: Final = "cut off what stands above the header"
+_ABOVE: Final = "give --skip-lines N for the lines above the header"
 _FIELD_BYTES: Final = 100
 """Approximate overhead of a field in memory, in bytes."""
 
 
-class CsvInput:
-    """A CSV input.
+class Quoted(str):
+    """A field in quotes, in a file that quotes only some. Digits in quotes are text there."""
 
-    separator: None to find it out; `preferred` is tried first.
-    names: of the columns, if there is no header.
+    __slots__ = ()
 
-    Raises `BadInput`.
+
+class Layout(NamedTuple):
+    """What the user says about a CSV file.
+
+    separator: None to find it out.
+    columns: the names, if there is no header.
+    skipped: the number of lines above the header.
+    has_header: the first row is the header, even if it looks like values.
     """
 
-    def __init__(
-        self, source: Source, separator: str | None, preferred: str, names: Sequence[str] = ()
-    ) -> None:
+    separator: str | None = None
+    columns: Sequence[str] = ()
+    skipped: int = 0
+    has_header: bool = False
+
+
+class CsvInput:
+    """A CSV input. Raises `BadInput`.
+
+    preferred: the separator to try first.
+    """
+
+    def __init__(self, source: Source, layout: Layout, preferred: str) -> None:
         csv.field_size_limit(LINE_BYTES_MAX)
         self._source = source
-        lines = numbered(source.with_line_ends())
-        self._dialect, lines = dialect_of(lines, separator, preferred)
-        self._feed = _Feed(lines, f'{self._dialect.separator} "')
+        self._layout = layout
+        lines = from_line(numbered(source), layout.skipped + 1)
+        self._dialect, lines = dialect_of(lines, layout.separator, preferred)
+        self._feed = _Feed(source, lines, f'{self._dialect.separator} "')
         self._reader = self._dialect.reader(self._feed)
-        header = None if names else next(self._fields(), None)
+        self._may_quote_all = True
+        rows = (row for row in self._fields() if any(map(str.strip, row.value)))
+        header = None if layout.columns else next(rows, None)
         self._header_line = 0 if header is None else header.line
-        self.names = list(names) if header is None else _names(header)
+        self._header = [] if header is None else header.value
+        self._may_quote_all = header is None or self._feed.text.startswith('"')
+        self.names = list(layout.columns) if header is None else _names(header)
 
     @property
     def described(self) -> str:
@@ -76,26 +98,54 @@ class CsvInput:
         is_first = bool(self._header_line)
         if is_first and any(map(_VALUE.fullmatch, names)):
             self._doubt_the_header()
-        for line, fields, size, lines, _ in self._fields():
-            if len(fields) > 1 and not any(map(str.strip, fields)) and '"' not in self._feed.text:
-                self._source.remark([EMPTY], line)
+        before = ""
+        for line, fields, size, lines, *_ in self._fields():
+            if not any(map(str.strip, fields)) and '"' not in self._feed.text:
+                self._source.remark([EMPTY] if len(fields) > 1 else [], line)
                 continue
             if len(fields) != columns and not fits(fields, columns):
-                if len(fields) == 1 and fields[0].isspace():
-                    continue  # a blank line
-                names_in = "the header" if self._header_line else "--columns"
-                what = f"has {len(fields)} fields, {names_in} has {columns}"
-                if columns == 1 and self._header_line:
-                    what += f"; if line {self._header_line} is a title, {_ABOVE}"
-                raise BadInput(what, line)
+                raise self._misfit(len(fields), line)
+            if columns == 1:
+                self._require_one_column(before, fields[0], line)
+                before = fields[0]
+            elif fields == self._header:
+                self._source.remark([REPEATED], line)
+                continue
             if is_first and any(map(eq, names, fields)):
                 self._doubt_the_header()
             is_first = False
-            yield Row(line, dict(zip(names, fields, strict=False)), size, lines)
+            values = dict(zip(names, fields, strict=False))
+            yield Row(line, values, size, lines, separator=self._dialect.separator)
+
+    def _misfit(self, count: int, line: int) -> BadInput:
+        columns = len(self.names)
+        if not self._header_line:
+            return BadInput(f"has {count} fields, --columns has {columns}", line)
+        what = f"has {count} fields, the header has {columns}"
+        if count > columns:
+            what += f"; if line {self._header_line} is a title, {_ABOVE}"
+        if count > columns == 1:
+            what += ", and for one column with decimal commas --separator semicolon"
+        return BadInput(what, line)
+
+    def _require_one_column(self, before: str, field: str, line: int) -> None:
+        """Under a title, a table with another separator would pass for one column."""
+        for separator in () if self._layout.separator or '"' in self._feed.text[:1] else SEPARATORS:
+            if field.count(separator) == before.count(separator) > 0:
+                raise BadInput(
+                    f"has {SEPARATORS[separator]} that the header lacks; if line"
+                    f" {self._header_line} is a title, {_ABOVE}, and for one column --separator"
+                    " comma",
+                    line,
+                )
 
     def _doubt_the_header(self) -> None:
-        if NO_HEADER not in self._source.remarks:
-            self._source.remark([NO_HEADER], self._header_line)
+        if not self._layout.has_header:
+            raise BadInput(
+                f"looks like a row of values; {_NAME_THEM}, and if it is the header, --header. If"
+                f" it is a title, {_ABOVE}",
+                self._header_line,
+            )
 
     def _fields(self) -> Iterator[Row]:
         """Rows as lists of fields, without blank lines."""
@@ -112,14 +162,34 @@ class CsvInput:
                 continue
             if feed.is_suspect and any(map(SPACED_QUOTE.match, fields)):
                 raise BadInput("has a space between separator and quote", feed.first)
+            if '"' in feed.text:
+                fields = self._with_quotes(fields, feed.text)
+            if "'" in feed.text:
+                fields = [unguarded(field) if field[:1] == "'" else field for field in fields]
             size = feed.size + _FIELD_BYTES * len(fields)
             yield Row(feed.first, fields, size, feed.last - feed.first + 1)
+
+    def _with_quotes(self, fields: list[str], text: str) -> list[str]:
+        """Mark the fields that are in quotes, which the csv module does not tell."""
+        marked = []
+        is_bare = False
+        at = 0
+        for field in fields:
+            while self._dialect.has_spaces and text.startswith(" ", at):
+                at += 1
+            is_quoted = text.startswith('"', at)
+            is_by_choice = is_quoted and self._dialect.separator not in field
+            marked.append(Quoted(field) if is_by_choice else field)
+            is_bare |= bool(field) and not is_quoted
+            at += len(field) + 1 + is_quoted * (2 + field.count('"'))
+        return marked if is_bare or not self._may_quote_all else fields
 
 
 class _Feed:
     """Feeds the csv module line by line, and keeps the place of the current row."""
 
-    def __init__(self, lines: Iterator[Line], suspect: str) -> None:
+    def __init__(self, source: Source, lines: Iterator[Line], suspect: str) -> None:
+        self._source = source
         self._lines = lines
         self._suspect = suspect
         self.last = 0
@@ -131,10 +201,14 @@ class _Feed:
         """The first line of the row; 0 before it is read."""
         self.size = 0
         """The number of characters in the row."""
-        self.text = ""
-        """The last line of the row."""
+        self._parts: list[str] = []
         self.is_suspect = False
         """The row may have a space between a separator and a quote."""
+
+    @property
+    def text(self) -> str:
+        """The row as it is written."""
+        return "".join(self._parts)
 
     def skip_to(self, first: int) -> None:
         self._lines = from_line(self._lines, first, before=self.last)
@@ -143,9 +217,9 @@ class _Feed:
         return self
 
     def __next__(self) -> str:
-        line = next(self._lines)
-        text = self.text = text_of(line)
-        self.last = line[0]
+        self.last, text = next(self._lines)
+        self._source.require_text(text, self.last)
+        self._parts.append(text)
         self.first = self.first or self.last
         self.size += len(text)
         if self._suspect in text:
@@ -156,7 +230,7 @@ class _Feed:
 
 
 def _names(header: Row) -> list[str]:
-    names = named(header.value)
+    names = named([*map(str, header.value)])
     stripped = named([name.strip() for name in names])
     if len(set(stripped)) == len(stripped) and all(stripped[1:]):
         names = stripped
@@ -185,8 +259,6 @@ def _what_is_wrong(error: csv.Error, text: str) -> str:
     error_text = str(error)
     if "unexpected end" in error_text or "field limit" in error_text:
         return "is not CSV: a quote is opened and never closed"
-    if "new-line character" in error_text:
-        return "is not CSV: a carriage return stands in the middle of a line"
     if '\\"' in text:
         return 'is not CSV: \\" stands for a quote within quotes; write "" there'
     return f"is not CSV: {error_text}"

@@ -12,22 +12,26 @@ import codecs
 import json
 import re
 from collections.abc import Iterator
+from decimal import Decimal
 from math import isinf
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import limits
-from aegis_cluster.cli.records.lines import TOO_LONG, text_of, text_rows
+from aegis_cluster.cli.records.lines import TOO_LONG
 from aegis_cluster.cli.records.row import BadInput, Row
-from aegis_cluster.cli.records.source import LINE_BYTES_MAX, UTF_8, readable, recoded
+from aegis_cluster.cli.records.source import (
+    BYTE_ORDER_MARK,
+    ERRORS,
+    LINE_BYTES_MAX,
+    has_wrong_bytes,
+)
 from aegis_cluster.wire import exact_json
 
 if TYPE_CHECKING:
     from aegis_cluster.cli.records.lines import Line
-    from aegis_cluster.cli.records.source import Source, Stream
+    from aegis_cluster.cli.records.source import Source
 
 TWICE: Final = "name that an object has twice got its last value"
-
-AS_TEXT: Final = "line that is not JSON was published as text"
 
 VALUE: Final = "value"
 """The unit of positions in a document, where one line may have many values."""
@@ -41,9 +45,13 @@ _WORD_CHARS: Final = 16
 
 
 class _Decoder(json.JSONDecoder):
-    """Python's decoder; it also notes what it cannot represent exactly."""
+    """Python's decoder; it also notes what it cannot represent exactly.
 
-    def __init__(self) -> None:
+    makes_decimals: a number that a float would round becomes a `Decimal`, for its readers too.
+    """
+
+    def __init__(self, *, makes_decimals: bool) -> None:
+        self._makes_decimals = makes_decimals
         super().__init__(
             object_pairs_hook=self._object, parse_float=self._float, parse_constant=_no_constant
         )
@@ -56,11 +64,11 @@ class _Decoder(json.JSONDecoder):
             self.losses.append(TWICE)
         return members
 
-    def _float(self, text: str) -> float:
+    def _float(self, text: str) -> float | Decimal:
         value = exact_json.number(text)
         if isinf(value):
             raise ValueError(f"{text:.40} is too large a number")
-        return value
+        return Decimal(text) if self._makes_decimals and exact_json.is_rounded(text) else value
 
 
 def _no_constant(name: str) -> Any:
@@ -72,7 +80,7 @@ def _has_half_characters(text: str, value: Any) -> bool:
     if _HALF_ESCAPE.search(text) is None:
         return False
     try:
-        json.dumps(value, ensure_ascii=False).encode()
+        json.dumps(value, ensure_ascii=False, default=str).encode()
     except UnicodeEncodeError:
         return True
     return False
@@ -81,28 +89,17 @@ def _has_half_characters(text: str, value: Any) -> bool:
 # ---- one value per line
 
 
-def line_values(source: Source, lines: Iterator[Line], *, is_guess: bool = False) -> Iterator[Row]:
-    """One row for each line that is not blank.
-
-    is_guess: nobody has said that the lines are JSON, so one that is not is taken as text.
-    """
-    decoder = _Decoder()
-    for line in lines:
-        text = text_of(line)
+def line_values(source: Source, lines: Iterator[Line], *, makes_decimals: bool) -> Iterator[Row]:
+    """Yield one row for each line that is not blank."""
+    decoder = _Decoder(makes_decimals=makes_decimals)
+    for number, text in lines:
         if text.isspace():
             continue
-        try:
-            value = _line_value(decoder, text, line[0])
-        except BadInput:
-            if not is_guess:
-                raise
-            decoder.losses.clear()
-            source.remark([AS_TEXT], line[0])
-            yield from text_rows(iter([line]))
-            continue
+        source.require_text(text, number)
+        value = _line_value(decoder, text, number)
         if decoder.losses:
-            source.remark(decoder.losses, line[0])
-        yield Row(line[0], value, len(text))
+            source.remark(decoder.losses, number)
+        yield Row(number, value, len(text))
 
 
 def _line_value(decoder: _Decoder, text: str, number: int) -> Any:
@@ -122,34 +119,17 @@ def _line_value(decoder: _Decoder, text: str, number: int) -> Any:
 # ---- a document
 
 
-def begins_a_document(head: bytes, *, is_whole: bool) -> bool:
-    """Whether the first bytes of an input are JSON values.
-
-    is_whole: nothing follows them.
-    """
-    text = head.decode(errors="replace")
-    decoder = _Decoder()
-    at = 0
-    try:
-        while (space := _SPACE.match(text, at)) and space.end() < len(text):
-            _, at = decoder.raw_decode(text, space.end())
-    except json.JSONDecodeError as error:
-        return not is_whole and _may_be_cut(error)
-    except (ValueError, RecursionError):
-        return False
-    return True
-
-
 def _may_be_cut(error: json.JSONDecodeError) -> bool:
     """Whether the error may be gone when more text is read."""
     near_end = error.pos > len(error.doc) - _WORD_CHARS
     return near_end or error.msg.startswith("Unterminated string")
 
 
-def document_values(source: Source, first: int) -> Iterator[Row]:
+def document_values(source: Source, first: int, *, makes_decimals: bool) -> Iterator[Row]:
     """The items of an array, or all values, from the one with that number on."""
-    text = _Text(recoded(source.stream, UTF_8))
-    decoder = _Decoder()
+    text = _Text(source)
+    decoder = _Decoder(makes_decimals=makes_decimals)
+    text.takes(BYTE_ORDER_MARK)
     is_array = text.takes("[")
     source.form = "a JSON array" if is_array else "JSON"
     number = 0
@@ -162,6 +142,8 @@ def document_values(source: Source, first: int) -> Iterator[Row]:
             raise text.bad("a comma is missing", number + 1)
         number += 1
         value, written = text.value(decoder, number)
+        if has_wrong_bytes(written):
+            raise source.not_text(text.line)
         if "\\u" in written and _has_half_characters(written, value):
             raise BadInput(_HALF, number, unit=VALUE)
         if decoder.losses:
@@ -175,9 +157,9 @@ def document_values(source: Source, first: int) -> Iterator[Row]:
 class _Text:
     """Decoded text that is consumed from the front."""
 
-    def __init__(self, stream: Stream) -> None:
-        self._stream = stream
-        self._decoder = codecs.getincrementaldecoder(UTF_8)()
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self._decoder = codecs.getincrementaldecoder(source.encoding)(ERRORS)
         self._text = ""
         self._at = 0
         self._line = 1
@@ -241,8 +223,8 @@ class _Text:
         self._at = 0
         wanted = len(chunks[0]) if len(chunks[0]) > _CHUNK_BYTES else 1
         while wanted > 0 and not self._ended:
-            with readable(self._line):
-                chunk = self._stream.read1(_CHUNK_BYTES)
+            with self._source.reading(self._line):
+                chunk = self._source.stream.read1(_CHUNK_BYTES)
                 self._ended = not chunk
                 chunks.append(self._decoder.decode(chunk, final=self._ended))
             wanted -= len(chunks[-1])

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import codecs
 import json
-import shlex
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -18,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import (
     Output,
@@ -34,20 +34,22 @@ from aegis_cluster.cli.records import (
     AUTO,
     FORMATS,
     STANDARD_INPUT,
+    TABLES,
     BadInput,
     KeyField,
+    Layout,
     Row,
     decided,
     open_source,
     read_rows,
 )
-from aegis_cluster.cli.records.column_types import TYPE_NAMES, ColumnTypes, numeric_columns
+from aegis_cluster.cli.records.column_types import TYPE_NAMES, DeclaredType, declared_types
 from aegis_cluster.cli.records.kinds import format_of_objects
-from aegis_cluster.cli.records.table import shortened
+from aegis_cluster.cli.records.typed_rows import TypedRows
 from aegis_cluster.cli.topics.delayed_commands import publish_delayed, when_of
 from aegis_cluster.cli.topics.publish_progress import PublishProgress
 from aegis_cluster.cli.topics.row_reader import RowFeed
-from aegis_cluster.errors import AegisError, ConfigError
+from aegis_cluster.errors import AegisError, ConfigError, TopicNotFound
 from aegis_cluster.limits import BUFFERED_RECORD_EXTRA_BYTES
 
 if TYPE_CHECKING:
@@ -57,6 +59,7 @@ if TYPE_CHECKING:
 
 SEPARATORS = {"comma": ",", "semicolon": ";", "tab": "\t", "pipe": "|"}
 
+DECIMAL_MARKS = {"point": ".", "comma": ","}
 MESSAGES = "messages"
 
 _GROWTH = 8
@@ -82,6 +85,15 @@ def _columns(_context: click.Context, _option: click.Parameter, value: str | Non
     return names
 
 
+def _types(
+    _context: click.Context, _option: click.Parameter, declarations: Sequence[str]
+) -> dict[str, DeclaredType]:
+    try:
+        return declared_types(declarations)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
 @click.command()
 @click.argument("topic")
 @click.argument("name", metavar="[FILE]", type=UserPath(), required=False)
@@ -100,7 +112,7 @@ def _columns(_context: click.Context, _option: click.Parameter, value: str | Non
     "kind",
     type=click.Choice([*FORMATS, MESSAGES, AUTO]),
     default=AUTO,
-    help="auto: by the file's name and first lines; standard input is read as lines. messages:"
+    help="auto: by the file's name; standard input is read as lines. messages:"
     " what `aegis consume --json` prints, with keys, headers, times and partitions.",
 )
 @click.option(
@@ -114,26 +126,42 @@ def _columns(_context: click.Context, _option: click.Parameter, value: str | Non
     callback=_columns,
     help="For CSV without a header: the names of its columns, such as id,amount.",
 )
+@click.option("--header", is_flag=True, help="The first row is the header, even if it has numbers.")
+@click.option(
+    "--skip-lines",
+    metavar="N",
+    type=click.IntRange(min=0),
+    default=0,
+    show_default=False,
+    help="For CSV with a title: the number of lines above the header.",
+)
+@click.option(
+    "--decimal",
+    type=click.Choice(list(DECIMAL_MARKS)),
+    help="For CSV: the decimal mark of numbers. The other one may separate thousands.",
+)
+@click.option("--text", "as_text", is_flag=True, help="For CSV: recognise no numbers or nulls.")
 @click.option(
     "--type",
-    "declarations",
+    "declared",
     metavar="COLUMN=TYPE",
+    callback=_types,
     multiple=True,
-    help=f"For CSV: store a column as {TYPE_NAMES}, and not as text; may be repeated.",
+    help=f"For CSV: store a column as {TYPE_NAMES}; may be repeated.",
 )
 @click.option(
     "--null-value",
     "null_values",
     metavar="TEXT",
     multiple=True,
-    help="A value that means null in those columns, like an empty one; may be repeated.",
+    help="For CSV: a value that means null in any column; may be repeated.",
 )
 @click.option(
     "--encoding",
     metavar="NAME",
     callback=_encoding,
     default="utf-8",
-    help="For example cp1252, in which Excel writes plain CSV. A byte order mark takes precedence.",
+    help="For example cp1252, in which Excel writes plain CSV, or utf-16.",
 )
 @click.option(
     "--from-line",
@@ -158,7 +186,7 @@ def _columns(_context: click.Context, _option: click.Parameter, value: str | Non
 @click.option(
     "--at",
     metavar="TIME",
-    help="The messages arrive at this time, such as 2031-05-01T09:00Z; without a zone it is local.",
+    help="The messages arrive at this time, such as 2031-05-01T09:00Z; without a zone it is UTC.",
 )
 @bootstrap_option
 @timeout_option()
@@ -172,7 +200,11 @@ def publish(
     kind: str,
     separator: str | None,
     columns: list[str],
-    declarations: tuple[str, ...],
+    header: bool,
+    skip_lines: int,
+    decimal: str | None,
+    as_text: bool,
+    declared: dict[str, DeclaredType],
     null_values: tuple[str, ...],
     encoding: str,
     first: int,
@@ -184,15 +216,15 @@ def publish(
 ) -> Output:
     """Publish the rows of FILE, or of standard input, to TOPIC.
 
-    FILE is CSV with a header (each row becomes a JSON object of strings, except for columns with a
-    --type), JSON (one value per line, or an array) or plain lines (each becomes a string), and may
-    be gzipped. With pyarrow installed, it may be Parquet. The output says how the file was read.
-    --timeout applies to each chunk of rows.
+    FILE is CSV with a header, JSON (one value per line, or an array) or plain lines (each becomes a
+    string), and may be gzipped. With pyarrow installed, it may be Parquet. A row of CSV becomes an
+    object, in which numbers and missing values are recognised. For a FILE, the topic is created if
+    necessary. --timeout applies to each chunk of rows.
 
     \b
     Examples:
-      aegis publish flights --file flights.csv.gz --key tailnum --no-key-value NA
-      aegis publish orders orders.csv --type items=INT --type price=DECIMAL
+      aegis publish flights flights.csv.gz --key tailnum --no-key-value NA
+      aegis publish orders orders.csv --type price=DECIMAL --type zip=TEXT
       tail -f app.log | aegis publish logs
     """
     if name is not None and file is not None:
@@ -200,34 +232,41 @@ def publish(
     file = name or file or STANDARD_INPUT
     if kind == MESSAGES and key is not None:
         raise click.UsageError("--format messages has keys of its own; leave out --key.")
-    types = _column_types(declarations, null_values)
-    numeric: list[str] = []
+    layout = Layout(SEPARATORS.get(separator or ""), columns, skip_lines, header)
+    types = TypedRows(declared, null_values, DECIMAL_MARKS.get(decimal or ""), infers=not as_text)
+    for_tables = {
+        "--columns": columns,
+        "--type": declared,
+        "--null-value": null_values,
+        "--skip-lines": skip_lines,
+        "--decimal": decimal,
+    }
     are_messages = kind == MESSAGES
     tally = PublishProgress(first)
     when = when_of(delay, at)
     try:
         with open_source(file, encoding) as source, ProgressBars("bytes") as bars:
             kind = format_of_objects(source) if are_messages else kind
-            if (columns or types) and decided(source, kind) not in ("csv", "tsv"):
-                option = "--columns" if columns else "--type"
-                raise click.UsageError(f"{option} is for CSV, which this is not (see --format)")
-            if key is not None and decided(source, kind) == "lines":
+            form = decided(source, kind)
+            if form not in TABLES and (given := [name for name in for_tables if for_tables[name]]):
+                raise click.UsageError(f"{given[0]} is for CSV, which this is not (see --format)")
+            if key is not None and form == "lines":
                 raise click.UsageError(
                     "--key needs fields, and plain lines have none (see --format)"
                 )
-            delimiter = SEPARATORS.get(separator or "")
-            rows = read_rows(source, kind, separator=delimiter, first=first, columns=columns)
+            engine = connect(bootstrap, timeout_ms / 1000)
+            if form in TABLES and source.size is not None:
+                with open_source(file, encoding) as again:
+                    types.survey(read_rows(again, kind, layout), partial(_show, bars, again))
+            rows = read_rows(source, kind, layout, first=first, makes_decimals=not are_messages)
             if are_messages:
                 chunks = partial(_of_messages, rows, source, repartition, bool(when))
             else:
-                rows = _with_hint(rows if types else _noting_numbers(rows, source, numeric))
-                chunks = partial(_of_payloads, rows, KeyField(key, none_values), types)
-            engine = connect(bootstrap, timeout_ms / 1000)
-
-            def advance() -> None:
-                bars.show(source.name, source.position, source.size)
-
-            asyncio.run(_publish(engine, topic, chunks, tally, advance, when))
+                typed = types if form in TABLES else None
+                chunks = partial(_of_payloads, _with_hint(rows), KeyField(key, none_values), typed)
+            may_create = source.size is not None and not are_messages
+            advance = partial(_show, bars, source)
+            asyncio.run(_publish(engine, topic, chunks, tally, advance, when, may_create))
     except ConfigError:
         raise  # nothing was begun
     except BadInput as error:
@@ -253,32 +292,15 @@ def publish(
         say(f"{tally.summary(topic)}, read as {source.read_as}")
         if when:
             note(f"They are delayed; `aegis later list {topic}` shows them.")
-        where = "in row" if source.is_parquet else "on line"
+        where = "in row" if form == "parquet" else "on line"
         for what, (count, line) in source.remarks.items():
             note(f"{what}: {count:,}, the first {where} {line}")
-        if numeric:
-            example = shlex.quote(f"{numeric[0]}=DECIMAL")
-            note(f"Numbers in {shortened(numeric)} are stored as text; see --type {example}.")
 
     return summary, show
 
 
-def _column_types(declarations: Sequence[str], null_values: Sequence[str]) -> ColumnTypes:
-    if null_values and not declarations:
-        raise click.UsageError("--null-value applies only to columns with a --type.")
-    try:
-        return ColumnTypes(declarations, null_values)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--type") from None
-
-
-def _noting_numbers(rows: Iterator[Row], source: Source, numeric: list[str]) -> Iterator[Row]:
-    """Add the columns to `numeric` in which the first row of a CSV file has numbers."""
-    for row in islice(rows, 1):
-        if source.form.startswith("CSV"):
-            numeric += numeric_columns(row.value)
-        yield row
-    yield from rows
+def _show(bars: ProgressBars, source: Source) -> None:
+    bars.show(source.name, source.position, source.size)
 
 
 def _with_hint(rows: Iterator[Row]) -> Iterator[Row]:
@@ -303,10 +325,16 @@ async def _publish(
     tally: PublishProgress,
     advance: Callable[[], None],
     when: dict[str, Any],
+    may_create: bool,
 ) -> None:
     async with engine:
         # The topic must exist even if there is nothing to publish.
-        described = await engine.describe_topic(topic)
+        try:
+            described = await engine.describe_topic(topic)
+        except TopicNotFound:
+            if not may_create:
+                raise
+            described = await _created(engine, topic)
         async for chunk in chunks(engine, described):
             tally.sending(chunk)
             values = [row.value for row in chunk]
@@ -317,10 +345,19 @@ async def _publish(
             advance()
 
 
+async def _created(engine: StreamingEngine, topic: str) -> TopicDescription:
+    await engine.create_topic(topic, exist_ok=True)
+    described = await engine.describe_topic(topic)
+    retention_ms = described.settings.retention_ms
+    kept = "for ever" if retention_ms is None else f"for {duration_text(retention_ms)}"
+    note(f"created {topic}, which keeps messages {kept}")
+    return described
+
+
 def _of_payloads(
     rows: Iterator[Row],
     keys: KeyField,
-    types: ColumnTypes,
+    types: TypedRows | None,
     _: StreamingEngine,
     topic: TopicDescription,
 ) -> AsyncIterator[list[Row]]:

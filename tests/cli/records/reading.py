@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 from typing import Any
 
-from aegis_cluster.cli.records import Row, Source, read_rows
+from aegis_cluster.cli.records import Layout, Row, Source, read_rows
 
 
 def opened(content: bytes, name: str = "test", *, is_file: bool = True, **options: Any) -> Source:
@@ -13,7 +13,8 @@ def opened(content: bytes, name: str = "test", *, is_file: bool = True, **option
 
 
 def read(content: bytes, kind: str = "auto", name: str = "test", **options: Any) -> list[Row]:
-    return list(read_rows(opened(content, name), kind, **options))
+    first = options.pop("first", 1)
+    return list(read_rows(opened(content, name), kind, Layout(**options), first=first))
 
 
 def rows(content: bytes, kind: str = "auto", **options: Any) -> list[tuple[int, Any]]:

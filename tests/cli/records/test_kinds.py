@@ -53,23 +53,17 @@ FORMS = {
     "pipes.psv": lambda f: as_csv(f, "|").encode(),
     "said.csv": lambda f: as_csv(f, ";", first="sep=;\r\n").encode(),
     "mark.csv": lambda f: as_csv(f).encode("utf-8-sig"),
-    "unicode.txt.csv": lambda f: as_csv(f, "\t").encode("utf-16"),
-    "big-endian.csv": lambda f: b"\xfe\xff" + as_csv(f).encode("utf-16-be"),
-    "no-mark.csv": lambda f: as_csv(f).encode("utf-16-le"),
     "packed.csv.gz": lambda f: gzip.compress(as_csv(f).encode()),
     "packed.csv.gzip": lambda f: gzip.compress(as_csv(f).encode()),
-    "packed.csv": lambda f: gzip.compress(as_csv(f, ";").encode("utf-16")),
+    "packed.csv": lambda f: gzip.compress(as_csv(f, ";").encode()),
     "renamed.csv.txt": lambda f: as_csv(f).encode(),
     "index.csv": lambda f: with_index(f).encode(),
     "lines.jsonl": lambda f: "".join(json.dumps(record) + "\n" for record in f).encode(),
     "lines.json": lambda f: "".join(json.dumps(record) + "\n" for record in f).encode(),
-    "lines.txt": lambda f: "".join(json.dumps(record) + "\n" for record in f).encode(),
-    "lines": lambda f: "\n".join(map(json.dumps, f)).encode("utf-8-sig"),
     "mac.jsonl": lambda f: "\r".join(map(json.dumps, f)).encode(),
     "pretty.jsonl": lambda f: json.dumps(f, indent=2).encode(),
     "array.json": lambda f: json.dumps(f).encode(),
     "pretty.json": lambda f: json.dumps(f, indent=2).encode(),
-    "pretty": lambda f: json.dumps(f, indent="\t").encode(),
     "each-pretty.json": lambda f: "\n".join(json.dumps(record, indent=2) for record in f).encode(),
 }
 
@@ -113,7 +107,6 @@ def test_the_format_is_derived_from_the_file_name(name: str, expected: str) -> N
         (b"a,b\n", "x.csv", "CSV, 2 columns"),
         (b"a\n1\n", "x.csv", "CSV, 1 column"),
         (b"a;b;c\n1;2;3\n", "x.csv", "CSV with semicolons, 3 columns"),
-        ("a\tb\n".encode("utf-16"), "x.csv", "CSV with tabs, 2 columns, in utf-16-le"),
         (b'{"a": 1}\n', "x.json", "JSON Lines"),
         (b'[{"a": 1}]\n', "x.json", "a JSON array"),
         (b'{\n"a": 1}\n', "x.json", "JSON"),
@@ -131,12 +124,7 @@ def test_a_source_describes_the_format_it_was_read_as(
     [
         b"hello, world\nid;name\n",
         b"[INFO] started\n[1] 5\n",
-        b'{"level": "info"}\nTraceback: of another kind\n',
-        b'{"a": 1}\n[2]\n',
         b"{{ a template }}\n",
-        b'{"level": "info"} started\nnext\n',
-        b'{"level": info}\n',
-        b'{"cut": "in the mid',
         b"{} is empty\n",
         b"[{worker 1}] started\n",
         b"[[a.table]]\nof = 'TOML'\n",
@@ -146,18 +134,19 @@ def test_text_that_only_resembles_csv_or_json_is_read_as_lines(content: bytes) -
     assert values(content, name="notes") == content.decode().splitlines()
 
 
-def test_a_later_line_that_is_not_json_is_text_if_the_format_was_only_guessed() -> None:
-    content = b'{"level": "info"}\n' * 20_000 + b"Traceback\n"
-    source = opened(content, "app.log")
-    assert [row.value for row in read_rows(source, "auto")][-2:] == [{"level": "info"}, "Traceback"]
-    assert source.remarks == {"line that is not JSON was published as text": (1, 20_001)}
-    with pytest.raises(BadInput, match="line 20001: is not JSON"):
-        values(content, name="app.jsonl")
+@pytest.mark.parametrize(
+    ("content", "kind"),
+    [(b'{"a": 1}\n', "json"), (b'[\n {\n  "a": 1}]', "json"), (b"a\tb\n1\t2\n", "csv")],
+)
+def test_a_file_whose_name_hides_its_format_is_refused_with_the_option(content, kind):
+    with pytest.raises(BadInput, match=f"give --format {kind},"):
+        values(content, name="export.txt")
+    assert "a" in values(content, kind)[0]
 
 
 def test_a_pipe_is_read_as_lines_with_a_hint_if_it_looks_like_json() -> None:
     content = b'{"a": 1}\n'
-    assert "--format jsonl" in read_as(content, is_file=False)
+    assert "--format json" in read_as(content, is_file=False)
     assert "--format" not in read_as(b"text\n", is_file=False)
 
 
@@ -169,21 +158,29 @@ def zipped() -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("content", "says"),
+    "content",
     [
-        (zipped(), "a zip archive"),
-        (lzma.compress(b"a,b\n"), "packed with xz"),
-        (bz2.compress(b"a,b\n"), "packed with bzip2"),
-        (bz2.compress(b""), "packed with bzip2"),
-        (b"PAR1\x15\x04\x15", "a Parquet file"),
-        (gzip.compress(b"a.csv".ljust(257, b"\0") + b"ustar\0"), "a tar archive"),
+        zipped(),
+        lzma.compress(b"a,b\n"),
+        bz2.compress(b"a,b\n"),
+        gzip.compress(b"a.csv".ljust(257, b"\0") + b"ustar\0"),
     ],
-    ids=["zip", "xz", "bzip2", "bzip2 of nothing", "Parquet", "tar.gz"],  # gzip stores the time
+    ids=["zip", "xz", "bzip2", "tar.gz"],  # gzip stores the time
 )
 @pytest.mark.parametrize("kind", ["auto", "csv", "lines"])
-def test_binary_formats_are_refused_by_name(content: bytes, says: str, kind: str) -> None:
-    with pytest.raises(BadInput, match=f"^is {says}.*; "):
+def test_archives_are_refused(content: bytes, kind: str) -> None:
+    with pytest.raises(BadInput, match=r"is not UTF-8 text.* unpack"):
         values(content, kind)
+
+
+@pytest.mark.parametrize("kind", ["csv", "jsonl", "json", "lines"])
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
+def test_another_encoding_is_refused_with_the_option_that_reads_it(encoding, kind):
+    text = "name\né\n" if kind == "csv" else '[\n"é"]' if kind == "json" else '"é"\n'
+    with pytest.raises(BadInput, match=rf"--encoding .*{encoding}\b(?!-)"):
+        values(text.encode(encoding), kind)
+    source = opened(text.encode(encoding), encoding=encoding)
+    assert [row.value for row in read_rows(source, kind)] == values(text.encode(), kind)
 
 
 def test_text_that_begins_like_a_binary_format_is_still_text() -> None:
@@ -206,12 +203,6 @@ def test_an_invalid_byte_in_another_encoding_is_reported_with_its_line(tmp_path:
         assert [next(reader).value["id"], next(reader).value["id"]] == ["1", "2"]
         with pytest.raises(BadInput, match="line 4: is not CP1252"):
             next(reader)
-
-
-def test_a_byte_order_mark_overrides_the_given_encoding(tmp_path: Path) -> None:
-    (tmp_path / "a.csv").write_text("é\n1\n", encoding="utf-8-sig")
-    with open_source(str(tmp_path / "a.csv"), "cp1252") as source:
-        assert [row.value for row in read_rows(source, "auto")] == [{"é": "1"}]
 
 
 def test_an_empty_device_gives_no_rows() -> None:

@@ -52,14 +52,14 @@ def test_the_separator_and_the_header_are_recognised(
         (b"Sales;;\n\nid;name;sum\n", "line 1: looks like a title"),
         (b"# Exported: today\nid;name\n1;Ann\n", "line 1: looks like a title or a comment"),
         (b"Sales\n\nid,name\n", "line 3: has 2 fields, the header has 1; if line 1 is a title"),
-        (b",,\n1,2,3\n", "line 1: the header has no name for column 1"),
+        (b",,\n1,2,3\n", "line 2: looks like a row of values"),
         (b",a,,b\n1,2,3,4\n", "line 1: the header has no name for column 3"),
         (b"id,name,\n1,Ann,x\n", "line 2: has 3 fields, the header has 2"),
         (b"id;name;city\n1;Ann\n", "line 2: has 2 fields, the header has 3"),
         (b'id,name\n1,Ann\n2, "Bob"\n', "line 3: has a space between separator and quote"),
         (b'id,note\n1,"say \\"hi\\""\n', 'line 2: is not CSV: \\" stands for a quote'),
         (b'id,note\n1,"open\n2,x\n', "line 2: is not CSV: a quote is opened and never closed"),
-        (b"a,b\n1,2\r3,4\n", "line 2: is not CSV: a carriage return stands in the middle"),
+        (b"Sales\nid;name\n1;Ann\n", "line 3: has semicolons that the header lacks"),
     ],
 )
 def test_an_ambiguous_or_malformed_table_is_refused(content: bytes, says: str) -> None:
@@ -72,7 +72,7 @@ def test_blank_lines_are_skipped_and_so_are_rows_without_values_with_a_remark() 
     source = opened(b"a,b\n1,2\n  \n\n,\n,\n")
     assert [row.value for row in read_rows(source, "csv")] == [{"a": "1", "b": "2"}]
     assert source.remarks == {"row without any value was skipped": (2, 5)}
-    assert values(b"a\n \n", "csv") == [{"a": " "}]
+    assert values(b"a\n \n", "csv") == []
 
 
 def test_a_given_separator_overrides_the_detected_one() -> None:
@@ -92,7 +92,7 @@ def test_a_row_over_the_size_limit_is_refused_before_it_is_complete() -> None:
 def test_a_table_with_very_many_columns_is_read_in_linear_time() -> None:
     """Comparing each name with all others would run into the timeout."""
     header = ",".join(f"c{number}" for number in range(100_000))
-    assert len(values(f"{header}\n{header}\n".encode(), "csv")[0]) == 100_000
+    assert len(values(f"{header}\n{header.upper()}\n".encode(), "csv")[0]) == 100_000
 
 
 class TestStartingAtALaterLine:
@@ -119,11 +119,20 @@ class TestStartingAtALaterLine:
 
 
 @pytest.mark.parametrize("content", [b"a1,5\nb2,7\n", b"ann,paid\nbob,paid\n", b"x,2026-01-31\n"])
-def test_a_header_that_looks_like_a_row_gets_a_warning(content: bytes) -> None:
-    source = opened(content)
-    list(read_rows(source, "csv"))
-    ((what, where),) = source.remarks.items()
-    assert ("--columns" in what, where) == (True, (1, 1))
+def test_a_header_that_looks_like_a_row_is_refused(content: bytes) -> None:
+    with pytest.raises(BadInput, match=r"line 1: looks like a row .* --columns, .* --header"):
+        rows(content, "csv")
+    assert len(rows(content, "csv", has_header=True)) == content.count(b"\n") - 1
+
+
+def test_a_title_is_skipped_on_request() -> None:
+    assert rows(b"Sales, 2024\n\nid;name\n1;Ann\n", "csv", skipped=1) == [
+        (4, {"id": "1", "name": "Ann"})
+    ]
+
+
+def test_empty_rows_above_the_header_and_its_repetitions_are_skipped() -> None:
+    assert values(b";\n \na;b\n;\nx;y\na;b\n", "csv") == [{"a": "x", "b": "y"}]
 
 
 def test_given_columns_take_the_place_of_the_header() -> None:
