@@ -8,12 +8,15 @@ import struct
 from pathlib import Path
 from typing import Final
 
+import javaproperties
+
 from aegis_cluster.errors import ConfigError
 
 FILE_BYTES_MAX: Final = 1_000_000
 _JKS: Final = b"\xfe\xed\xfe\xed"
 _PEM: Final = b"-----BEGIN"
-_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", "f": "\f"}
+_OF_LIBRDKAFKA: Final = re.compile(r"^\s*(sasl\.password|ssl\.ca\.location)\s*=", re.MULTILINE)
+"""Settings that Java lacks. In such a file, a backslash is an ordinary character."""
 _RENAMED: Final = {
     "ssl.truststore.certificates": "ssl.ca.pem",
     "ssl.keystore.certificate.chain": "ssl.certificate.pem",
@@ -38,29 +41,24 @@ _ONLY_FOR_JAVA: Final = re.compile(
 
 
 def read_properties(path: Path) -> dict[str, str]:
-    """Parse a file as Java does. Raises `ConfigError`."""
-    data = _read(path)
+    """Parse a file as its own client does. Raises `ConfigError`."""
     try:
-        text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
-    except UnicodeDecodeError:
-        text = data.decode("latin-1")
-    properties = {}
-    lines = iter(re.split(r"\r\n|\r|\n", text))
-    for line in map(str.lstrip, lines):
-        if not line or line[0] in "#!":
-            continue
-        while (len(line) - len(line.rstrip("\\"))) % 2:
-            line = line[:-1] + next(lines, "").lstrip()
-        if found := re.fullmatch(r"([^=:\s]+)\s*[=:]?\s*(.*)", line):
-            properties[found[1]] = _unescaped(found[2].rstrip())
+        text = _read(path).decode("utf-8-sig")
+        if _OF_LIBRDKAFKA.search(text):
+            text = text.replace("\\", "\\\\")
+        properties = {name: value.rstrip() for name, value in javaproperties.loads(text).items()}
+    except UnicodeDecodeError as error:
+        raise ConfigError(f"{path} is not UTF-8 text. Save it as that.") from error
+    except ValueError as error:
+        raise ConfigError(f"{path} has a wrong escape. Write a backslash as two.") from error
+    is_known = any(name.startswith(("bootstrap.servers", *_OF_CONNECTIONS)) for name in properties)
+    prefixed = [name for name in properties if name.endswith(".security.protocol")]
+    if not is_known or (prefixed and "security.protocol" not in properties):
+        raise ConfigError(
+            f"{path} has none of a Kafka client's settings for its login. Write them as"
+            " security.protocol=SASL_SSL, each on a line and without a prefix."
+        )
     return properties
-
-
-def _unescaped(text: str) -> str:
-    def character(found: re.Match[str]) -> str:
-        return chr(int(found[1][1:], 16)) if len(found[1]) > 1 else _ESCAPES.get(found[1], found[1])
-
-    return re.sub(r"\\(u[0-9a-fA-F]{4}|.)", character, text)
 
 
 def client_settings(properties: dict[str, str]) -> dict[str, str]:

@@ -25,7 +25,7 @@ enable.auto.commit=true
 """
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 def test_only_the_settings_of_connections_are_taken(tmp_path, encoding, newline):
     (file := tmp_path / "client.properties").write_text(JAVA, encoding, newline=newline)
@@ -36,6 +36,28 @@ def test_only_the_settings_of_connections_are_taken(tmp_path, encoding, newline)
         "sasl.password": 'p"a;s=sä',
         "ssl.endpoint.identification.algorithm": "none",
     }
+
+
+def test_a_backslash_of_librdkafka_is_no_escape(tmp_path):
+    (file := tmp_path / "kcat.conf").write_text("sasl.username=ann\nsasl.password=ab\\cd\\\n")
+    assert client_settings(read_properties(file))["sasl.password"] == "ab\\cd\\"
+
+
+@pytest.mark.parametrize(
+    ("content", "says"),
+    [
+        (JAVA.encode("utf-16"), "not UTF-8"),
+        (b"ssl.truststore.location=C:\\users", "wrong escape"),
+        (b"spring.kafka.security.protocol=SSL", "without a prefix"),
+        (b"bootstrap.servers=a:1\nconsumer.security.protocol=SSL", "without a prefix"),
+        (b"KAFKA_SECURITY_PROTOCOL=SSL", "without a prefix"),
+        (b'{"security.protocol": "SSL"}', "without a prefix"),
+    ],
+)
+def test_a_file_that_would_give_no_login_is_refused(tmp_path, content, says):
+    (file := tmp_path / "client.properties").write_bytes(content)
+    with pytest.raises(ConfigError, match=says):
+        read_properties(file)
 
 
 def as_pem(certificate):
