@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import MISSING, Field, dataclass, field, fields, is_dataclass
 from pathlib import Path
@@ -32,12 +33,12 @@ from aegis_cluster.basics.options import (
     setting,
     size,
 )
+from aegis_cluster.basics.project import PROJECT_FILE, project_directory
 from aegis_cluster.basics.quantities import AmbiguousValue, format_value
 from aegis_cluster.basics.quantities import parse_duration as parse_duration
 from aegis_cluster.basics.quantities import parse_size as parse_size
 from aegis_cluster.errors import ConfigError
 
-DEFAULT_FILE: Final = Path("aegis.toml")
 ENVIRONMENT_PREFIX: Final = "AEGIS_STREAMING__"
 SECRET_VARIABLE: Final = "AEGIS_SECRET"
 BASE_PORT_DEFAULT: Final = 7_100
@@ -134,6 +135,15 @@ HIDDEN: Final = OptionKind("text, in quotes", SecretText)
 PATH: Final = OptionKind('a path, in quotes; "~" is the home directory', _path)
 
 
+def _place(value: object) -> Path | str:
+    if isinstance(value, str) and re.search(r"://|:\d", value):
+        return value
+    return _path(value)
+
+
+PLACE: Final = OptionKind('a directory, or addresses such as "tcp://10.0.0.1:7101"', _place)
+
+
 @dataclass(frozen=True, slots=True)
 class SecuritySettings:
     """`[streaming.security]`: the keys of a client. Paths are relative to the file."""
@@ -156,6 +166,8 @@ class SecuritySettings:
 class StreamingConfig:
     """`[streaming]` of `aegis.toml`: the configured defaults of topics and clients."""
 
+    bootstrap: Path | str | None = setting(PLACE, default=None)
+    """Where the project's data is: a directory, `nodes`, or the addresses of a cluster."""
     max_message_bytes: int = setting(
         size(1, limits.MESSAGE_BYTES_MAX),
         default=limits.MESSAGE_BYTES_DEFAULT,
@@ -189,15 +201,17 @@ def load_streaming_config(
 ) -> StreamingConfig:
     """Read `[streaming]` from a file, the environment and arguments; later sources win.
 
-    file: None: `./aegis.toml` if it exists. A file that is named must exist.
+    file: None: the project's `aegis.toml`, if it has one. A file that is named must exist.
     arguments: dotted keys as in the file ("streaming.consumer.max_poll_records"). None values are
         ignored, so that a caller can pass its options as they are.
 
     Raises `ConfigError`.
     """
     layers: dict[str, RawSetting] = {}
-    if file is not None or os.path.exists(DEFAULT_FILE):  # also where sudo forbids a look
-        layers |= _with_paths_of(file or DEFAULT_FILE, written_in_file(file or DEFAULT_FILE))
+    if file is None and os.path.exists(found := project_directory() / PROJECT_FILE):
+        file = found
+    if file is not None:
+        layers |= _with_paths_of(file, written_in_file(file))
     environ = os.environ if environ is None else environ
     given = {
         key: RawSetting(value, "arguments", key)
@@ -242,12 +256,13 @@ def _short_variables(environ: Mapping[str, str]) -> dict[str, RawSetting]:
 def _with_paths_of(file: Path, written: dict[str, RawSetting]) -> dict[str, RawSetting]:
     """Resolve the paths in a file relative to that file."""
     kinds = kinds_of(StreamingConfig, "streaming")
-    return {
-        key: setting._replace(value=file.parent / checked_value(setting, PATH))
-        if kinds.get(key) is PATH
-        else setting
-        for key, setting in written.items()
-    }
+    resolved = dict(written)
+    for key, given in written.items():
+        if kinds.get(key) in (PATH, PLACE):
+            value = checked_value(given, kinds[key])
+            if isinstance(value, Path):
+                resolved[key] = given._replace(value=file.parent / value)
+    return resolved
 
 
 # Addresses

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
+from aegis_cluster.basics.project import NODES_DIRECTORY
 from aegis_cluster.config import load_streaming_config
 from aegis_cluster.node.local_cluster.local_keys import KEYS_DIRECTORY
-from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY
 from aegis_cluster.security.handshakes import connect_with
 from aegis_cluster.security.keys import configured_keys, load_client_keys, load_pair, load_public
 

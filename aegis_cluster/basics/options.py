@@ -87,13 +87,17 @@ def invalid_option(name: str, value: object, allowed: str) -> ConfigError:
     return ConfigError(f"{name} = {value!r:.300}; allowed: {allowed}.", key=name, value=value)
 
 
+_USUAL_NAMES: Final = {"retries": "max_deliveries", "max_retries": "max_deliveries"}
+"""What other products call an option."""
+
+
 def check_names(options: Mapping[str, Any], known: list[str]) -> None:
     """Raise `Misuse` for a keyword that is not known."""
     for name in options:
         if name not in known:
             import difflib
 
-            close = difflib.get_close_matches(name, known, n=1)
+            close = difflib.get_close_matches(_USUAL_NAMES.get(name, name), known, n=1)
             guess = f"; did you mean {close[0]}?" if close else "."
             raise Misuse(
                 f"{name} is not an option here{guess} Possible: {', '.join(known)}.", key=name

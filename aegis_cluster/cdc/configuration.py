@@ -58,6 +58,7 @@ from aegis_cluster.cdc.sqlite.source import SQLiteSource
 from aegis_cluster.cdc.table_choice import TableChoice
 from aegis_cluster.cdc.verify.config import VerifyConfig
 from aegis_cluster.client.topics import TopicConfig
+from aegis_cluster.databases.address import sqlite_path
 from aegis_cluster.errors import ConfigError, Misuse
 
 if TYPE_CHECKING:
@@ -330,6 +331,7 @@ def _database(directory: Path, address: str) -> object:
 
 def source_at(address: str, **options: Any) -> Source:
     """Return the source with an address as in `cdc.source`. Raises `ConfigError`, `Misuse`."""
+    address = _with_scheme(address)
     if not address.startswith((SQLITE, *POSTGRES, *MYSQL)):
         raise ConfigError(f"The source's address is unknown; allowed: {_KEYS['source'][1]}.")
     return _source(Path(), {"source": address, **options})
@@ -337,9 +339,15 @@ def source_at(address: str, **options: Any) -> Source:
 
 def target_at(address: str) -> Target:
     """Return the target with an address as in `cdc.mirror.target`. Raises `ConfigError`."""
+    address = _with_scheme(address)
     if not address.startswith((SQLITE, *POSTGRES)):
         raise ConfigError(f"The mirror's address is unknown; allowed: {_MIRROR_KEYS['target'][1]}.")
     return _mirror(Path(), {"target": address}, "").target
+
+
+def _with_scheme(address: str) -> str:
+    is_file = ":" not in address and address.endswith((".db", ".sqlite", ".sqlite3"))
+    return SQLITE + address if is_file else address
 
 
 def _outboxes(sections: Sequence[dict[str, Any]]) -> list[OutboxConfig]:
@@ -350,7 +358,7 @@ def _outboxes(sections: Sequence[dict[str, Any]]) -> list[OutboxConfig]:
 
 
 def _path(directory: Path, address: str) -> Path:
-    return directory / Path(address.removeprefix(SQLITE)).expanduser()
+    return directory / Path(sqlite_path(address)).expanduser()
 
 
 def _table(name: str, settings: Any) -> CDCConfig:

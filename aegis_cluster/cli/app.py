@@ -91,6 +91,10 @@ class LazyGroup(click.Group):
 
 SECTIONS: Final = {
     "Get started": {
+        "init": (
+            "init:init",
+            "Make this directory a project with its own data.",
+        ),
         "cluster": (
             "nodes.cluster_commands:cluster",
             "Start, stop and inspect the cluster of this directory.",

@@ -19,6 +19,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from aegis_cluster.basics.project import (
+    has_node_files,
+    is_nodes_directory,
+    project_directory,
+)
 from aegis_cluster.basics.quantities import duration_ms, number_from_text, parse_size
 from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.output.terminal import say, write_json
@@ -33,7 +38,7 @@ from aegis_cluster.node.local_cluster.discovery import (
     cluster_here,
     embedded_engines,
 )
-from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes
+from aegis_cluster.node.local_cluster.node_files import load_nodes
 from aegis_cluster.node_config import peers_in
 from aegis_cluster.security.secret import configured_links
 
@@ -148,8 +153,8 @@ def json_option(command: Command) -> Command:
 
 
 def bootstrap_option(command: Command) -> Command:
-    """Give a command `--bootstrap`. Its default is the environment, then the nodes of this
-    directory.
+    """Give a command `--bootstrap`. Its default is the environment, then the project's file, then
+    the project's nodes.
 
     The command also gets `--secret-file`, `--client-key` and `--server-keys`, which reach
     `settings` through the click context.
@@ -169,11 +174,25 @@ def bootstrap_option(command: Command) -> Command:
     return click.option(
         "--bootstrap",
         envvar=BOOTSTRAP_VARIABLE,
+        callback=_or_project_place,
         metavar="ADDRESSES",
         help="Addresses of nodes, such as tcp://127.0.0.1:7101, separated by commas. Or the"
         " directory of an application, unless that has it open without `shared=True`."
-        f"  [env: {BOOTSTRAP_VARIABLE}; default: the nodes in ./nodes, or AEGIS_PEERS]",
+        f"  [env: {BOOTSTRAP_VARIABLE}; default: as in aegis.toml, ./nodes or AEGIS_PEERS]",
     )(command)
+
+
+def _or_project_place(_context: click.Context, _option: click.Parameter, given: Any) -> Any:
+    """The project's nodes need no value; see `resolve_cluster`."""
+    place = None if given else _project_place()
+    is_nodes = isinstance(place, Path) and is_nodes_directory(place)
+    return given if place is None or is_nodes else str(place)
+
+
+def _project_place() -> Path | str | None:
+    with suppress(ConfigError):  # the command reports it when it connects
+        return load_streaming_config().bootstrap
+    return None
 
 
 def secret_option(command: Command) -> Command:
@@ -199,7 +218,7 @@ def _security_option(flag: str, key: str, help: str) -> Callable[[Command], Comm
 
 
 def settings() -> StreamingConfig:
-    """The `[streaming]` settings from `./aegis.toml`, the environment, and the options of the
+    """The `[streaming]` settings from `aegis.toml`, the environment, and the options of the
     command."""
     context = click.get_current_context(silent=True)
     arguments = {} if context is None else context.meta.get(_SECURITY, {})
@@ -218,13 +237,13 @@ def connection_variables(bootstrap: str | None) -> dict[str, str]:
 def _insecure_here() -> bool:
     """Whether the nodes of this directory may be reached without keys over a network."""
     try:
-        return any(node.config.insecure for node in load_nodes(Path.cwd()))
+        return any(node.config.insecure for node in load_nodes(project_directory()))
     except ConfigError:
         return False
 
 
 def has_nodes_here() -> bool:
-    return any(Path(NODES_DIRECTORY).glob("*.toml"))
+    return has_node_files(project_directory())
 
 
 def resolve_cluster(bootstrap: str | None) -> LocalAddresses:
@@ -233,30 +252,32 @@ def resolve_cluster(bootstrap: str | None) -> LocalAddresses:
         return LocalAddresses(bootstrap, "")
     if (peers := peers_in(os.environ)) and not has_nodes_here():
         return LocalAddresses(",".join(control_endpoint(*peer) for peer in peers), "")
-    try:
-        return cluster_here(Path.cwd())
-    except ConfigError as error:
-        folders = [f"./{folder.name}" for folder in embedded_engines(Path.cwd())]
-        if not folders or has_nodes_here():
-            raise
+    if has_nodes_here():
+        return cluster_here(project_directory())
+    if folders := [f"./{folder.name}" for folder in embedded_engines(project_directory())]:
         raise ConfigError(
-            f"There is no cluster here, but data of an application in {join_names(folders)}. `aegis"
-            f" topic list --bootstrap {folders[0]}` shows its topics; all commands use it with"
-            f" {BOOTSTRAP_VARIABLE}={folders[0]}. `aegis cluster up --from {folders[0]}` makes a"
-            " cluster of it."
-        ) from error
+            f"There is no cluster here, but data of an application in {join_names(folders)}. After"
+            f" `aegis init {folders[0]}`, all commands use it. `aegis cluster up --from"
+            f" {folders[0]}` makes a cluster of it."
+        )
+    raise ConfigError(
+        "Nothing says where the data is. Run `aegis init` in your project's directory, or name the"
+        " nodes of a cluster with --bootstrap."
+    )
 
 
 def _directory_in(bootstrap: str | None) -> Path | None:
     """The directory that this names in place of nodes. Raises `ConfigError` for one without data,
     unless the running command may create it."""
-    from aegis_cluster.client.location import locate
+    from aegis_cluster.client.location import locate, require_data
 
     if not bootstrap:
         return None
     path = Path(os.path.expanduser(bootstrap.strip()))
     if os.path.exists(path / IDENTITY_NAME):
         return path
+    if path == _project_place():
+        require_data(path)
     if os.path.isdir(path) and any(path.glob("node-*.toml")):
         raise ConfigError(
             f"The directory {bootstrap!r} has the files of a cluster's nodes. Run the command in"

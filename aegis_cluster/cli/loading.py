@@ -21,10 +21,14 @@ if TYPE_CHECKING:
     from aegis_cluster.stream import StreamProcessor
 
 
-def load_variable(target: str, *, example: str) -> Any:
-    """The value of a variable. The current directory is searched first. Raises `BadParameter`."""
+def load_variable(target: str, *, example: str, kind: type[Any] | None = None) -> Any:
+    """The value of a variable. The current directory is searched first. Raises `BadParameter`.
+
+    kind: a module alone stands for its only variable of this class.
+    """
     module_name, _, variable = target.partition(":")
-    if not module_name or not variable:
+    module_name = module_name.removesuffix(".py")
+    if not module_name or not (variable or kind):
         raise click.BadParameter(f'"{target}" is not like "{example}"')
     sys.path.insert(0, os.getcwd())
     if module_name.startswith("."):
@@ -34,6 +38,14 @@ def load_variable(target: str, *, example: str) -> Any:
             module = importlib.import_module(module_name)
         except ModuleNotFoundError as error:
             raise click.BadParameter(f"there is no module {error.name}") from error
+    if kind is not None and not variable:
+        found = {id(value): name for name, value in vars(module).items() if isinstance(value, kind)}
+        if len(found) != 1:
+            names = [f"{module_name}:{name}" for name in found.values()] or [example]
+            raise click.BadParameter(
+                f"name a variable of {module_name}, as in {' or '.join(names)}"
+            )
+        (variable,) = found.values()
     if not hasattr(module, variable):
         raise click.BadParameter(f"{module_name} has no {variable}")
     return getattr(module, variable)
@@ -65,7 +77,7 @@ def processor_maker(target: str) -> Callable[[StreamingEngine | None], StreamPro
     """Return a function that makes the processor for an engine. Raises `BadParameter`."""
     from aegis_cluster.stream import StreamProcessor
 
-    loaded = load_variable(target, example="metrics:processor")
+    loaded = load_variable(target, example="metrics:processor", kind=StreamProcessor)
     if not isinstance(loaded, StreamProcessor) and not callable(loaded):
         kind = type(loaded).__name__
         raise click.BadParameter(f"{target} is {kind}, not a StreamProcessor or a function")

@@ -57,15 +57,10 @@ def parse_until(
 
 
 def _time(text: str) -> datetime | None:
-    from aegis_cluster.client.read.search import parse_time
+    from aegis_cluster.client.read.search import time_from_text
 
     with suppress(Misuse):
-        return parse_time(text, "the time")
-    if text.isdecimal() and len(text) != len("20260131"):
-        return None  # a Unix time may look like a day and an hour
-    with suppress(ValueError):
-        time = datetime.fromisoformat(text)
-        return time if time.tzinfo else time.replace(tzinfo=UTC)
+        return time_from_text(text, "the time")
     return None
 
 

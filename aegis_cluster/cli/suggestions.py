@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 _SAME: Final = (
-    ("publish", "produce", "send", "pub", "put", "write"),
+    ("publish", "produce", "send", "pub", "put", "write", "load", "import"),
     ("consume", "read", "subscribe", "sub", "tail", "cat"),
     ("queue", "queues", "subscriptions"),
     ("txn", "transaction", "transactions"),

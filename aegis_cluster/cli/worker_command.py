@@ -27,7 +27,7 @@ def _memory(_context: click.Context, _option: click.Parameter, text: str | None)
 
 
 @click.command(cls=LongRunningCommand)
-@click.argument("target", metavar="MODULE:JOBS")
+@click.argument("target", metavar="MODULE[:JOBS]")
 @click.option(
     "--processes",
     type=click.IntRange(1, PROCESSES_MAX),
@@ -54,7 +54,8 @@ def worker(
 
     JOBS is a variable of MODULE: a Worker, a list of anything that Background runs, or a function
     that takes the engine and returns these or calls `run` itself. An async function gets an async
-    engine, a plain one a blocking engine. The current directory is searched first.
+    engine, a plain one a blocking engine. A module with only one TaskQueue or Worker needs no JOBS.
+    The current directory is searched first.
 
     The first signal lets the jobs finish that have begun; a second one ends them. SIGHUP restarts
     the processes with the present code.

@@ -12,13 +12,25 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from aegis_cluster.basics.project import (
+    NODES_DIRECTORY,
+    PROJECT_FILE,
+    has_node_files,
+    is_nodes_directory,
+    project_directory,
+)
 from aegis_cluster.basics.text.passwords import without_passwords
 from aegis_cluster.client.connection.cluster import addresses_of
+from aegis_cluster.config import StreamingConfig, load_streaming_config
 from aegis_cluster.errors import ConfigError
 
 Location: TypeAlias = "str | os.PathLike[str] | Sequence[str]"
 
 BOOTSTRAP_VARIABLE: Final = "AEGIS_BOOTSTRAP"
+NO_PLACE: Final = (
+    "Nothing says where the data is. Run `aegis init` in your project's directory, or set"
+    f" {BOOTSTRAP_VARIABLE} to the nodes of a cluster, such as tcp://127.0.0.1:7101."
+)
 
 _PATH: Final = re.compile(r"(\.\.?|~|[A-Za-z]:)[/\\]|/(?!/)")
 _PART_OF_ADDRESS: Final = re.compile(r"tcp:|:\d+\W*(,|$)", re.IGNORECASE)
@@ -37,9 +49,11 @@ _NO_DIRECTORIES: Final = (
 )
 
 
-def locate(given: Location | None, default: Location | None) -> Path | list[str]:
-    """The directory or the addresses that are given, else those of the environment, else the
-    default. Raises `ConfigError`."""
+def locate(
+    given: Location | None, default: Location | None, config: StreamingConfig | None = None
+) -> Path | list[str]:
+    """Return a directory or addresses. They are the first of these: what is given, the environment,
+    the project's file, the default, and the project's nodes. Raises `ConfigError`."""
     if given is not None:
         return _parsed(given)
     if (setting := os.environ.get(BOOTSTRAP_VARIABLE)) is not None:
@@ -48,14 +62,27 @@ def locate(given: Location | None, default: Location | None) -> Path | list[str]
             return _parsed(setting.strip())
         except ConfigError as error:
             raise ConfigError(f"{BOOTSTRAP_VARIABLE}: {error}", key=BOOTSTRAP_VARIABLE) from None
-    if default is None:
+    place = (config or load_streaming_config()).bootstrap
+    if place is not None:
+        return require_data(place) if isinstance(place, Path) else addresses_of(place)
+    if default is not None:
+        return _parsed(default)
+    if has_node_files(directory := project_directory()):
+        return directory / NODES_DIRECTORY
+    raise ConfigError(NO_PLACE, key=BOOTSTRAP_VARIABLE)
+
+
+def require_data(place: Path) -> Path:
+    """Return the directory that a project names. Raises `ConfigError` if it has no data, since a
+    volume may not be mounted yet."""
+    if not (is_nodes_directory(place) or os.path.isfile(place / "identity")):
+        command = "aegis cluster up" if place.name == NODES_DIRECTORY else "aegis init"
         raise ConfigError(
-            f"connect() does not name nodes by host and port, and {BOOTSTRAP_VARIABLE} is not set."
-            " Set it to the nodes ('tcp://127.0.0.1:7101') or to a directory ('./data'), or write"
-            " connect(default='./data').",
-            key=BOOTSTRAP_VARIABLE,
+            f"{PROJECT_FILE} names {place}, which has no data. To begin without any, run"
+            f" `{command}`.",
+            key="streaming.bootstrap",
         )
-    return _parsed(default)
+    return place
 
 
 def set_default_location(bootstrap: str | None) -> None:

@@ -559,7 +559,7 @@ class _NoPortal(Portal):
 
     def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
         work.close()
-        raise Misuse("The engine is not open; use 'with StreamingEngine.open(…)' or 'connect'.")
+        raise Misuse("The engine is not open, since it was closed; `start()` opens it again.")
 
     def end(self, work: Coroutine[Any, Any, object]) -> None:
         work.close()

@@ -263,7 +263,11 @@ class Session:
                     "The engine was closed with its event loop. Use it within one asyncio.run(), or"
                     " use aegis_cluster.sync."
                 )
-            raise Misuse("The engine is not open; use 'async with StreamingEngine.open(…)'.")
+            raise Misuse(
+                "The engine is not open. Write `async with StreamingEngine.connect() as engine`, or"
+                " `engine = await StreamingEngine.connect().start()`. The engine of"
+                " aegis_cluster.sync needs neither."
+            )
         if self._cluster.failure is not None:
             raise self._cluster.failure
         return self._cluster

@@ -7,6 +7,7 @@ import re
 from typing import Final, NamedTuple, TypeAlias
 
 _POSTGRES: Final = re.compile(r"postgres(ql)?://|(.* )?(host|hostaddr|dbname|service) ?=")
+_SQLITE: Final = re.compile(r"^sqlite:(///?)?")
 ALLOWED: Final = "the path of a SQLite file, a postgresql:// URL, a SQLiteTarget or PostgresTarget"
 
 
@@ -21,6 +22,12 @@ SEARCH_PATH: Final[str] = _Unchosen("public")
 def explicit_schema(schema: str) -> str | None:
     """Return the schema that a program has named; None if it follows the search path."""
     return None if isinstance(schema, _Unchosen) else schema
+
+
+def sqlite_path(address: str | os.PathLike[str]) -> str:
+    """Return the file of `sqlite:shop.db`, or of a path. As in SQLAlchemy, `sqlite:///shop.db` is
+    relative, and `sqlite:////var/shop.db` absolute."""
+    return _SQLITE.sub("", os.fsdecode(address))
 
 
 class Address(NamedTuple):
@@ -43,7 +50,7 @@ class Address(NamedTuple):
             return None
         if isinstance(given, str) and _POSTGRES.match(given):
             return cls(given, True)
-        path = os.fsdecode(given).removeprefix("sqlite:")
+        path = sqlite_path(given)
         return None if not path or "://" in path else cls(path, False)
 
 

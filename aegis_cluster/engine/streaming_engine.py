@@ -26,6 +26,7 @@ from typing import (
     Any,
     Final,
     Literal,
+    NoReturn,
     Self,
 )
 
@@ -158,7 +159,7 @@ class StreamingEngine(EngineCalls):
             system has it, and writes it later: a crash of the process loses nothing, a power cut
             loses the last moments.
         request_timeout: the default of every call's `timeout`.
-        config: defaults of topics and clients; None: from `./aegis.toml` and the environment.
+        config: defaults of topics and clients; None: from `aegis.toml` and the environment.
         kafka: an address such as `"127.0.0.1:9092"`, at which Kafka clients on this machine use the
             same topics while the engine is open. With port 0 it is any free one; see
             `kafka_address`. `config.kafka` says which topics these clients create.
@@ -210,9 +211,10 @@ class StreamingEngine(EngineCalls):
         or for a shared directory (see `open`): a `Path`, or text that begins with `./`, `../`, `~/`
         or `/`.
 
-        bootstrap: None: the value of `AEGIS_BOOTSTRAP`, or `default` if that is not set.
+        bootstrap: None: the value of `AEGIS_BOOTSTRAP`, else what the project's `aegis.toml` says
+            (see `aegis init`), else `default`, else the project's nodes.
         request_timeout: the default of every call's `timeout`.
-        config: defaults of topics and clients; None: from `./aegis.toml` and the environment.
+        config: defaults of topics and clients; None: from `aegis.toml` and the environment.
         keys: this client's key pair and the nodes' public keys, which encrypt every connection.
             None: those of `[streaming.security]`. Without any keys, it only connects to this
             machine. A directory needs none, and ignores them.
@@ -222,11 +224,17 @@ class StreamingEngine(EngineCalls):
         Raises `ConfigError`; entering raises `Unavailable` if no node answers in time,
         `WrongCluster`, and `Unauthorized` if the nodes do not accept the key.
         """
+        from aegis_cluster.basics.project import is_nodes_directory
         from aegis_cluster.client.location import locate
 
         if cluster_id is not None:
             arguments.name(cluster_id, "cluster_id")
-        location = locate(bootstrap, default)
+        location = locate(bootstrap, default, config)
+        if isinstance(location, Path) and is_nodes_directory(location):
+            from aegis_cluster.engine.project_nodes import project_nodes
+
+            location, found_id = project_nodes(location)
+            cluster_id = cluster_id or found_id
         if isinstance(location, Path):
             if cluster_id is not None:
                 raise ConfigError(
@@ -253,6 +261,17 @@ class StreamingEngine(EngineCalls):
         function at the start of an application and another one at its end; `close()` ends it.
         Raises `NotReady` if the directory is in use, and the errors that `connect` names."""
         return await self.__aenter__()
+
+    if not TYPE_CHECKING:  # type checkers report these mistakes by themselves
+
+        def __enter__(self) -> NoReturn:
+            raise Misuse(
+                "This engine is for asyncio, so write `async with`. For code that blocks, import"
+                " StreamingEngine from aegis_cluster.sync."
+            )
+
+        def __exit__(self, *raised: object) -> None:
+            """Python looks for this before it calls `__enter__`."""
 
     async def __aenter__(self) -> Self:
         if self.session.is_open:

@@ -44,6 +44,8 @@ from eventsourcing.persistence import (
 from eventsourcing.utils import resolve_topic
 
 from aegis_cluster.client.connection.retries import retry_transient
+from aegis_cluster.client.location import locate
+from aegis_cluster.config import load_streaming_config
 from aegis_cluster.errors import (
     AegisError,
     MessageTooLarge,
@@ -504,6 +506,9 @@ class AegisFactory(InfrastructureFactory[AegisTrackingRecorder]):
         bootstrap = self.env.get(BOOTSTRAP) or None
         directory = self.env.get(DIRECTORY) or DIRECTORY_DEFAULT
         try:
+            if not (bootstrap or self.env.get(DIRECTORY)) and load_streaming_config().bootstrap:
+                place = locate(None, None)
+                bootstrap = ",".join(place) if isinstance(place, list) else str(place)
             self._engine: SharedEngine | None = shared_engine(bootstrap, directory)
         except AegisError as error:
             raise InterfaceError(str(error)) from error

@@ -10,11 +10,15 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from aegis_cluster.basics.project import (
+    NODES_DIRECTORY,
+    project_directory,
+)
 from aegis_cluster.errors import ConfigError, Corruption, CorruptLog, NotReady
 from aegis_cluster.host import system
 from aegis_cluster.node.directory.identity import IDENTITY_NAME, LOCK_NAME, read_identity
 from aegis_cluster.node.directory.run_file import holder_of
-from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes
+from aegis_cluster.node.local_cluster.node_files import load_nodes
 from aegis_cluster.storage.files.manifest import PARTITIONS_DIR, SHARDS_DIR, entry_from_directory
 from aegis_cluster.storage.inspect.replica import inspect_replica, lone_replica, replicas_of
 from aegis_cluster.storage.inspect.salvage import Loss, SalvagedBatch, salvage
@@ -68,12 +72,12 @@ def find(name: str, directories: list[Path]) -> list[Target]:
 
 
 def _local_directories(name: str) -> list[Path]:
-    if not Path(NODES_DIRECTORY).is_dir():
+    if not (project_directory() / NODES_DIRECTORY).is_dir():
         raise ConfigError(
             f"There is no {name} here, and no ./{NODES_DIRECTORY} that says where nodes keep their"
             " data; name a node's directory by --data."
         )
-    nodes = [node.config.data for node in load_nodes(Path.cwd())]
+    nodes = [node.config.data for node in load_nodes(project_directory())]
     return [directory for directory in nodes if directory.is_dir()]
 
 

@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Literal, Unpack
 
 from aegis_cluster.basics import arguments
+from aegis_cluster.basics.guesses import guesses
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.connection.dry_run import end_dry_run_at
 from aegis_cluster.client.outdated import refuse_line, removed_option
@@ -68,25 +69,36 @@ class StreamProcessor(BackgroundPart):
     """An application that reads and writes topics. Processes with the same `application_id` share
     its work.
 
-    engine: None for a processor that is only described, or tested with
-        `aegis_cluster.testing.TopologyTestDriver`.
+    engine: may be left out, as in `StreamProcessor("counts")`. The processor then uses that of the
+        command or the `Background` that runs it.
     settings: the fields of `ProcessorSettings`, as keywords.
     """
 
     def __init__(
         self,
-        engine: StreamingEngine | None,
-        application_id: str,
+        engine: StreamingEngine | str | None = None,
+        application_id: str = "",
         **settings: Unpack[ProcessorOptions],
     ) -> None:
+        if isinstance(engine, str) and not application_id:
+            application_id = engine
+            engine = None
         if engine is not None:
-            arguments.engine(engine, "StreamProcessor", ", or None to test")
+            arguments.engine(engine, "StreamProcessor", ", or leave it out")
+        assert not isinstance(engine, str)
         check_name("application_id", application_id)
         self.engine = engine
         self.application_id = application_id
         self.settings = ProcessorSettings.of(dict(settings))
         self.builder = TopologyBuilder()
         """Has the steps. It is for this package, and may change with any release."""
+
+    if not TYPE_CHECKING:  # otherwise type checkers would accept every name
+        __getattr__ = guesses(
+            run="start(engine), or `aegis stream run MODULE`",
+            dataframe="source(topic)",
+            stream="source(topic)",
+        )
 
     def __repr__(self) -> str:
         return f"<StreamProcessor {self.application_id}>"
@@ -333,7 +345,10 @@ class StreamProcessor(BackgroundPart):
     def _chosen(self, engine: StreamingEngine | None) -> StreamingEngine:
         chosen = self.engine if engine is None else engine
         if chosen is None:
-            raise Misuse("This processor has no engine: StreamProcessor(engine, application_id).")
+            raise Misuse(
+                "This processor has no engine. Give one to this call, or run the processor with"
+                " `aegis stream run MODULE`."
+            )
         arguments.engine(chosen, "StreamProcessor")
         return chosen
 
@@ -361,6 +376,17 @@ class Stream:
     """Whether records of one key may be in several partitions."""
 
     # ---- one record after the other
+
+    if not TYPE_CHECKING:  # otherwise type checkers would accept every name
+        __getattr__ = guesses(
+            group_by="key_by(field)",
+            count="aggregate(Count())",
+            sum="aggregate(Sum(field))",
+            print="sink(print, with_record=True)",
+            to_topic="sink(topic)",
+            apply="map(function)",
+            tumbling_window="window(size, grace=…)",
+        )
 
     def filter(
         self, function: Callable[[Any], Any], *, with_record: bool = False, name: str | None = None
@@ -730,6 +756,11 @@ class WindowedStream:
     kind: WindowKind
     grace_ms: int
     limit: int
+
+    if not TYPE_CHECKING:  # otherwise type checkers would accept every name
+        __getattr__ = guesses(
+            count="aggregate(Count())", sum="aggregate(Sum(field))", agg="aggregate(…)"
+        )
 
     def aggregate(
         self,

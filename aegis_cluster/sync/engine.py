@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, Unpack, overloa
 from aegis_cluster import engine
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.payload_types import NO_TYPE, ModelT, PayloadT
+from aegis_cluster.client.health import Health
 from aegis_cluster.client.portal import (
     NO_PORTAL,
+    RENEWAL_LOCK,
     Blocking,
     Portal,
     async_object_of,
@@ -30,7 +32,6 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.payload_types import TypeOf
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client import message
-    from aegis_cluster.client.health import Health
     from aegis_cluster.client.read.search import FoundMessage
     from aegis_cluster.client.read.subscribe_config import ReadingOptions, SubscribeConfig
     from aegis_cluster.client.subscriptions.persistent import PersistentConfig, PersistentOptions
@@ -198,7 +199,11 @@ def _unopened(method: Callable[P, engine.StreamingEngine]) -> Callable[P, Stream
 
 
 class StreamingEngine(Blocking[engine.StreamingEngine]):
-    """See `aegis_cluster.StreamingEngine`; a context manager, which runs a separate thread."""
+    """See `aegis_cluster.StreamingEngine`; it runs a separate thread. It opens at its first use, or
+    at the beginning of a `with` block, whose end closes it."""
+
+    _opens_on_use = True
+    _was_entered = False
 
     open = staticmethod(_unopened(engine.StreamingEngine.open))
     connect = staticmethod(_unopened(engine.StreamingEngine.connect))
@@ -283,6 +288,14 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         super().__init__(NO_PORTAL, inner)
 
     @property
+    def _portal(self) -> Portal:
+        if self._opens_on_use:
+            with RENEWAL_LOCK:
+                if self._opens_on_use:
+                    self._opened_by(self._inner.__aenter__)
+        return super()._portal
+
+    @property
     def request_timeout(self) -> float:
         """Seconds: the default of every call's `timeout`. It can be changed."""
         return self._inner.request_timeout
@@ -293,6 +306,8 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
 
     def healthy(self, topics: str | Sequence[str] = (), *, timeout: Timeout = None) -> Health:
         """See `aegis_cluster.StreamingEngine.healthy`."""
+        if self._opens_on_use:  # a probe must not wait for that
+            return Health(ok=False, reason="The engine is not open.")
         return health_through(self, lambda: self._inner.healthy(topics, timeout=timeout))
 
     def start(self) -> Self:
@@ -300,9 +315,12 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         return self.__enter__()
 
     def __enter__(self) -> Self:
-        if self._current_portal is not NO_PORTAL:
+        if self._was_entered:
             raise Misuse("The engine is open already.")
-        return self._opened_by(self._inner.__aenter__)
+        if self._current_portal is NO_PORTAL:
+            self._opened_by(self._inner.__aenter__)
+        self._was_entered = True
+        return self
 
     def _opened_by(self, opening: Callable[[], Coroutine[Any, Any, object]]) -> Self:
         portal = Portal()
@@ -316,6 +334,7 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
             raise
         portal.owns(inner.close)
         self._current_portal = portal
+        self._opens_on_use = False
         # An exclusive engine has a data directory that no other process can open.
         if not inner.is_exclusive:
             self._recreate = functools.partial(_connected_again, inner)
@@ -334,6 +353,7 @@ class StreamingEngine(Blocking[engine.StreamingEngine]):
         portal = self._current_portal
         self._current_portal = NO_PORTAL
         self._recreate = None
+        self._opens_on_use = self._was_entered = False
         if portal.was_open_at_fork:
             self._take_state_from(StreamingEngine(self._inner._unopened()))  # noqa: SLF001
         portal.end_engine(work)

@@ -32,10 +32,12 @@ def disconnect_all() -> None:
 
 class LazyEngine(StreamingEngine):
     """A blocking engine for a whole process, which connects at its first use: `engine =
-    LazyEngine()`. The arguments are those of `connect`; they and `AEGIS_BOOTSTRAP` are read then.
+    LazyEngine()`. The arguments are those of `connect`; they and the default place are read then.
     After `close`, the next call connects again. After a failure of its directory, each call tries
     to open that again, but never begins an empty one.
     """
+
+    _opens_on_use = False  # `_portal` does that, also after a `close`
 
     def __init__(self, bootstrap: Location | None = None, **options: Any) -> None:
         self._current_portal = NO_PORTAL

@@ -87,13 +87,13 @@ class StreamProcessor(stream.StreamProcessor):
 
     def __init__(
         self,
-        engine: StreamingEngine | None,
-        application_id: str,
+        engine: StreamingEngine | str | None = None,
+        application_id: str = "",
         **settings: Unpack[ProcessorOptions],
     ) -> None:
         """See `aegis_cluster.stream.StreamProcessor`."""
-        self._blocking_engine = engine
-        inner = None if engine is None else portal_and_engine(engine)[1]
+        self._blocking_engine = None if isinstance(engine, str) else engine
+        inner = engine if isinstance(engine, str | None) else portal_and_engine(engine)[1]
         super().__init__(inner, application_id, **settings)
 
     def start(  # type: ignore[override]  # the same promise, kept before it returns
@@ -105,7 +105,8 @@ class StreamProcessor(stream.StreamProcessor):
         """See `aegis_cluster.stream.StreamProcessor.start`."""
         chosen = self._blocking_engine if engine is None else engine
         portal, inner = (NO_PORTAL, None) if chosen is None else portal_and_engine(chosen)
-        started = Running(portal.branch(), portal.run(super().start(inner, on_restore=on_restore)))
+        starting = super().start(self._chosen(inner), on_restore=on_restore)
+        started = Running(portal.branch(), portal.run(starting))
         portal_of(started).keep()
         return started
 
@@ -113,7 +114,7 @@ class StreamProcessor(stream.StreamProcessor):
         """See `aegis_cluster.stream.StreamProcessor.plan`."""
         chosen = self._blocking_engine if engine is None else engine
         portal, inner = (NO_PORTAL, None) if chosen is None else portal_and_engine(chosen)
-        return portal.run(super().plan(inner))
+        return portal.run(super().plan(self._chosen(inner)))
 
 
 class MaterializedView(Blocking[stream.MaterializedView]):

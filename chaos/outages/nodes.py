@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Final
 
 import psutil
 
+from aegis_cluster.basics.project import NODES_DIRECTORY
 from aegis_cluster.host.process_tree import runs
 from aegis_cluster.node.local_cluster.local_keys import CLIENT, KEYS_DIRECTORY
-from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes
+from aegis_cluster.node.local_cluster.node_files import load_nodes
 from aegis_cluster.node.log import LOG_NAME
 from aegis_cluster.security.keys import new_pair, write_new_pair, write_public
 from chaos.outages.network import Network, address_of

@@ -22,12 +22,12 @@ from typing import Final
 
 import psutil
 
+from aegis_cluster.basics.project import NODES_DIRECTORY
 from aegis_cluster.config import PORTS_PER_SHARD, port_span
 from aegis_cluster.node.directory.format_plan import format_nodes
 from aegis_cluster.node.directory.identity import PLAN_NAME
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import (
-    NODES_DIRECTORY,
     ClusterOptions,
     LocalNode,
     ensure_nodes,

@@ -23,11 +23,11 @@ from aegis_cluster.backup.restore.directory import DATA_DIRECTORY, reclaim, writ
 from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.staging import staged
 from aegis_cluster.backup.restore.topic import TopicRestore
+from aegis_cluster.basics.project import NODES_DIRECTORY
 from aegis_cluster.broker.transactions.markers import MarkerSender, MarkerToSend
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import GROUPS_TOPIC
 from aegis_cluster.node.directory.identity import RESTORE_NAME, read_identity
-from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY
 from aegis_cluster.node_config import NodeConfig
 from aegis_cluster.storage.files.disk import make_dir_durable
 from aegis_cluster.testing import simulated

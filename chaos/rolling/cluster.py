@@ -9,10 +9,11 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.project import NODES_DIRECTORY
 from aegis_cluster.node import processes
 from aegis_cluster.node.directory.run_file import running_process
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
-from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes
+from aegis_cluster.node.local_cluster.node_files import load_nodes
 from chaos.keys import using_keys
 from chaos.processes.watched import Watched
 from chaos.rolling.programs import TODAY

@@ -273,7 +273,7 @@ class TestErrors:
         monkeypatch.chdir(tmp_path)
         monkeypatch.delenv("AEGIS_BOOTSTRAP", raising=False)
         assert run(["topic", "list"]) == 2
-        assert "or name the cluster's address with --bootstrap" in capsys.readouterr().err
+        assert "or name the nodes of a cluster with --bootstrap" in capsys.readouterr().err
 
 
 class TestTopics:

@@ -32,7 +32,7 @@ def test_its_topics_can_be_listed_and_read(
     assert run(["topic", "list"]) == 2
     error = capsys.readouterr().err
     assert "no cluster here, but data of an application in ./shop-log." in error
-    assert "`aegis topic list --bootstrap ./shop-log`" in error
+    assert "`aegis init ./shop-log`" in error
 
     assert run(["topic", "list", "--json", "--bootstrap", "./shop-log"]) == 0
     assert "orders" in json.loads(capsys.readouterr().out)

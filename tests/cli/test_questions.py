@@ -35,7 +35,7 @@ event append, event encrypt-snapshots, event list, event load, event project, ev
 explain connector, explain consumer, explain debezium, explain group, explain mirror,
 explain outbox, explain partition, explain processor, explain projection, explain queue,
 explain schedule, explain subscription, explain topic, explain txn, explain view, find,
-group describe, group list,
+group describe, group list, init,
 kafka cutover, kafka down, kafka import, kafka import-status, kafka status, kafka up,
 keys issue, keys new, keys secret, keys show, later list, log inspect, log salvage,
 node add, node decommission, node drain, node format, node health, node list, node run,

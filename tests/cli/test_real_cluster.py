@@ -186,7 +186,7 @@ def test_commands_in_a_directory_never_reach_the_cluster_of_another(
     second = Directory(tmp_path / "second", whole.base_port)
     assert "Another cluster answers" in second.up(code=1)
     assert list(second.path.iterdir()) == []
-    assert "holds no configuration files" in second.run("topic", "delete", "precious", code=2)
+    assert "Nothing says where the data is" in second.run("topic", "delete", "precious", code=2)
 
     # Release 0.1.0 left such node files behind after a refused `up`.
     nodes = ensure_nodes(second.path, ClusterOptions(nodes=3, base_port=whole.base_port))

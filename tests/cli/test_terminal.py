@@ -81,8 +81,8 @@ class TestLayout:
 
     def test_the_help_begins_with_the_commands_of_every_day(self, at_terminal):
         commands = at_terminal("--help")[0].partition("Get started:\n")[2].splitlines()
-        first = [line.split()[0] for line in commands[:5]]
-        assert first == ["cluster", "kafka", "topic", "publish", "consume"]
+        first = [line.split()[0] for line in commands[:6]]
+        assert first == ["init", "cluster", "kafka", "topic", "publish", "consume"]
 
     def test_the_help_groups_its_commands_under_headings(self, at_terminal):
         sections = at_terminal("--help")[0].partition("Get started:\n")[2].split("\n\n")

@@ -19,7 +19,7 @@ def _in_an_empty_directory(tmp_path, monkeypatch):
 
 @BOTH
 def test_the_argument_counts_then_the_environment_then_the_default(kind, monkeypatch):
-    with pytest.raises(ConfigError, match="AEGIS_BOOTSTRAP is not set"):
+    with pytest.raises(ConfigError, match="Nothing says where the data is"):
         kind.connect()
     assert "in data" in repr(kind.connect(default="./data"))
     monkeypatch.setenv("AEGIS_BOOTSTRAP", "127.0.0.1:1,tcp://127.0.0.1:2\n")

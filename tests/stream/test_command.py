@@ -62,7 +62,7 @@ def test_describe_shows_the_steps_of_a_processor(
 @pytest.mark.parametrize(
     ("target", "reported"),
     [
-        ("{}", 'is not like "metrics:processor"'),
+        (":processor", 'is not like "metrics:processor"'),
         ("no_such_module:make", "there is no module no_such_module"),
         ("{}:nothing", "has no nothing"),
         ("{}:number", "is int, not a StreamProcessor"),

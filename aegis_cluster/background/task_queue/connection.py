@@ -81,7 +81,7 @@ class TaskConnection(NamedTuple):
 
 @cache
 def default_engine() -> Any:
-    """Return this process's engine for `AEGIS_BOOTSTRAP`, which connects at its first use."""
+    """Return this process's engine for the default place, which connects at its first use."""
     from aegis_cluster.sync.lazy_engine import LazyEngine
 
     return LazyEngine()

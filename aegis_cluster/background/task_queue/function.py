@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeV
 
 from aegis_cluster.background.task_queue.connection import TaskConnection
 from aegis_cluster.background.task_queue.handle import BlockingTaskHandle, TaskHandle
+from aegis_cluster.basics.guesses import guesses
 from aegis_cluster.basics.options import check_names
 from aegis_cluster.client.fixed_arguments import require_await
 from aegis_cluster.client.tasks.options import EnqueueOptions
@@ -72,6 +73,13 @@ class TaskFunction(Generic[P, Returned, Result]):
         self._queue = queue
         self._options = options
         self._sender = sender
+
+    if not TYPE_CHECKING:  # otherwise type checkers would accept every name
+        __getattr__ = guesses(
+            delay="enqueue(…), or enqueue_blocking(…) outside async code",
+            apply_async="using(delay=…).enqueue(…)",
+            send="enqueue(…)",
+        )
 
     def __repr__(self) -> str:
         return f"<TaskFunction {self.name} of {self._queue.topic}>"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
+from aegis_cluster.basics.guesses import guesses
 from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.fixed_messages import frozen_payload
 
@@ -28,6 +29,9 @@ class _Handle:
         self._connection = connection
         self._task = task
         self._signature = signature
+
+    if not TYPE_CHECKING:  # otherwise type checkers would accept every name
+        __getattr__ = guesses(get="result()", ready="status().is_final", revoke="cancel()")
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id}>"

@@ -67,7 +67,7 @@ class TaskQueue(Worker[Any]):
 
     name: that of the queue.
     engine: the engine that enqueues, of either form. None: the one that runs this queue or the
-        calling task, or otherwise one for `AEGIS_BOOTSTRAP`.
+        calling task, or otherwise that of `connect()`.
     options: those of `Worker`.
 
     Raises `ConfigError` and `Misuse` for wrong options.

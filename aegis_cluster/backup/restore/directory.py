@@ -22,6 +22,7 @@ from aegis_cluster.backup.restore.remote import NewRemoteStorage
 from aegis_cluster.backup.restore.replicas import NewNode
 from aegis_cluster.backup.restore.security import SavedSecurity, security_of
 from aegis_cluster.backup.restore.staging import DOWNLOADS, require_empty, staged
+from aegis_cluster.basics.project import NODES_DIRECTORY
 from aegis_cluster.cluster.closing import without_anonymous
 from aegis_cluster.errors import (
     BackupDamaged,
@@ -43,7 +44,6 @@ from aegis_cluster.node.directory.secured import note_secured
 from aegis_cluster.node.in_process import FIRST_ADDRESS, NODE_NAME
 from aegis_cluster.node.local_cluster.local_keys import act_as
 from aegis_cluster.node.local_cluster.node_files import (
-    NODES_DIRECTORY,
     ClusterOptions,
     lock_node_files,
     new_nodes,

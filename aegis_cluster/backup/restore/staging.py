@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Set
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.project import NODES_DIRECTORY
 from aegis_cluster.errors import BackupDamaged, ConfigError
 from aegis_cluster.node.directory.identity import (
     FILE_SYSTEM_ENTRIES,
@@ -21,7 +22,6 @@ from aegis_cluster.node.directory.identity import (
     LOCK_NAME,
     RESTORE_NAME,
 )
-from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY
 from aegis_cluster.storage.files.disk import empty_dir, make_dir_durable, remove_tree
 
 if TYPE_CHECKING:

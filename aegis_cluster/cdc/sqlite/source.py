@@ -68,6 +68,7 @@ from aegis_cluster.cdc.sqlite.table_rows import (
 )
 from aegis_cluster.cdc.sqlite.triggers import Triggers
 from aegis_cluster.cdc.table_choice import TableChoice
+from aegis_cluster.databases.address import sqlite_path
 from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
 from aegis_cluster.host import system
 from aegis_cluster.schemas.catalog import SQLITE
@@ -121,7 +122,7 @@ class SQLiteSource(SourceThread["_Database"]):
         exclude: str | Sequence[str] = (),
         name: str | None = None,
     ) -> None:
-        self._path = Path(path)
+        self._path = Path(sqlite_path(path))
         self._place = self._path.name
         super().__init__(name or self._path.stem)
         self._choice = TableChoice.of(tables, exclude)

@@ -23,7 +23,7 @@ from aegis_cluster.cdc.sqlite.schema import (
 from aegis_cluster.cdc.sqlite.table_rows import chunks_of, text_of
 from aegis_cluster.cdc.targets.target import OFFSETS, PLACEHOLDER, Target
 from aegis_cluster.cdc.values import JsonText
-from aegis_cluster.databases.address import Address, HasAddress
+from aegis_cluster.databases.address import Address, HasAddress, sqlite_path
 from aegis_cluster.databases.sqlite import SQLite
 from aegis_cluster.errors import SourceError
 
@@ -64,8 +64,8 @@ class SQLiteTarget(HasAddress, Target):
     """
 
     def __init__(self, path: str | Path) -> None:
-        self._path = path
-        self._address = Address(os.fsdecode(path), False)
+        self._path = sqlite_path(path)
+        self._address = Address(self._path, False)
         self._database = SQLite(self._address.place, timeout=10, check_same_thread=False)
         self._known: dict[str, _TargetTable] = {}
         self._declared: Mapping[str, str] = {}

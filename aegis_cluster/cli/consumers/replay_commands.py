@@ -7,23 +7,24 @@ numbers.
 
 from __future__ import annotations
 
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from aegis_cluster.basics.quantities import parse_duration
 from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import Command, Output, cluster_command, json_option
 from aegis_cluster.cli.output.terminal import note, say, write, write_exact_json
+from aegis_cluster.cli.positions import parse_until
 from aegis_cluster.client.message_json import message_to_json
 from aegis_cluster.client.subscriptions.parked import each_parked, parked_at
 from aegis_cluster.client.subscriptions.replay import DeadLetter, DeadLetters, Replayed
 from aegis_cluster.wire.exact_json import exact_numbers
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from aegis_cluster import ParkedMessage, PersistentSubscription, StreamingEngine
 
 
@@ -69,19 +70,6 @@ def _parse_offsets(
     return frozenset(offsets)
 
 
-def _parse_time(
-    _context: click.Context, _option: click.Parameter, text: str | None
-) -> datetime | None:
-    if text is None:
-        return None
-    with suppress(ValueError):
-        time = datetime.fromisoformat(text)
-        return time if time.tzinfo else time.replace(tzinfo=UTC)
-    with suppress(ValueError, OverflowError):
-        return datetime.now(UTC) - timedelta(milliseconds=parse_duration(text))
-    raise click.BadParameter(f"{text!r} is not like 2h or 2026-01-31T12:00:00Z.")
-
-
 def _filter_options(command: Command) -> Command:
     options = (
         click.option(
@@ -96,7 +84,7 @@ def _filter_options(command: Command) -> Command:
         click.option("--key", help="Only those with this key."),
         click.option(
             "--since",
-            callback=_parse_time,
+            callback=parse_until,
             metavar="TIME",
             help="Only those that have failed since then: 2h, or 2026-01-31T12:00:00Z.",
         ),

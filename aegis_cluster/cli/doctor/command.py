@@ -15,6 +15,10 @@ from typing import TYPE_CHECKING, Final, Unpack
 
 import click
 
+from aegis_cluster.basics.project import (
+    has_node_files,
+    project_directory,
+)
 from aegis_cluster.cli.app import FAILED
 from aegis_cluster.cli.connection import bootstrap_option, json_option, send_request, timeout_option
 from aegis_cluster.cli.doctor.checks import Check, check_diagnostics
@@ -72,7 +76,7 @@ def doctor(
     elif path is None and bootstrap:
         checks = asyncio.run(send_request(_of_cluster))
     else:
-        checks = _of_path((path or Path.cwd()).absolute(), timeout_ms / 1000)
+        checks = _of_path((path or project_directory()).absolute(), timeout_ms / 1000)
     levels = [check.level for its_checks in checks.values() for check in its_checks]
     problems = levels.count("problem")
     warnings = levels.count("warning")
@@ -129,12 +133,12 @@ def _of_path(path: Path, timeout: float) -> Checks:
     from aegis_cluster.cli.doctor.local import check_directory, replicas_in
     from aegis_cluster.node.diagnostics import machine_diagnostics
     from aegis_cluster.node.directory.copies import file_of
-    from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes
+    from aegis_cluster.node.local_cluster.node_files import load_nodes
 
     if _is_connector(path):
         return _of_connector(path)
     system.raise_open_files_limit()  # as a node does
-    if path.is_dir() and any((path / NODES_DIRECTORY).glob("*.toml")):
+    if path.is_dir() and has_node_files(path):
         configs = [node.config for node in load_nodes(path)]
     elif file := file_of(path) if path.is_dir() else path:
         configs = [own_node_config(file)]

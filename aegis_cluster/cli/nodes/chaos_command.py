@@ -6,11 +6,11 @@ import asyncio
 import secrets
 import signal
 from collections.abc import Iterator
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from aegis_cluster.basics.project import project_directory
 from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.app import FAILED, INTERRUPTED, CommandFailed
 from aegis_cluster.cli.connection import connect, duration, json_option, timeout_option
@@ -97,7 +97,7 @@ def chaos(
 def _running_nodes(allow_outage: bool) -> list[str]:
     """Return the names of this directory's nodes. Raises `CommandFailed` unless all of them run."""
     system.require_nodes()
-    nodes = load_nodes(Path.cwd())
+    nodes = load_nodes(project_directory())
     if stopped := [node.name for node in nodes if running_process(node.config.data) is None]:
         raise CommandFailed(f"Start {join_names(stopped)} first, with `aegis cluster up`.")
     if len(nodes) < 3 and not allow_outage:
@@ -125,7 +125,7 @@ async def _run(
         say(line, colour=_COLOURS.get(entry.event), err=as_json)
 
     _stop_at_signals(stop)
-    async with running_injector(Path.cwd()) as injector, connect(None, timeout) as engine:
+    async with running_injector(project_directory()) as injector, connect(None, timeout) as engine:
         run = ChaosRun(
             engine, injector, nodes, seconds=seconds, timeout=timeout, show=show, warn=note
         )

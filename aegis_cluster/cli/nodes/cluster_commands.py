@@ -19,6 +19,7 @@ from typing import Any, Final
 import click
 
 from aegis_cluster import limits
+from aegis_cluster.basics.project import has_node_files, project_directory
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import (
     Command,
@@ -65,9 +66,9 @@ cluster.add_command(chaos)
 cluster.add_command(recover_cluster)
 
 
-def local_cluster() -> LocalCluster:
-    """The nodes of this directory; the user hears of each step."""
-    return LocalCluster(Path.cwd(), probe=cluster_status, notify=note)
+def local_cluster(directory: Path | None = None) -> LocalCluster:
+    """The nodes of this project; the user hears of each step."""
+    return LocalCluster(directory or project_directory(), probe=cluster_status, notify=note)
 
 
 @contextmanager
@@ -119,10 +120,15 @@ def bring_up(wanted: ClusterOptions, timeout_ms: int) -> list[LocalNode]:
     """Start the nodes of this directory with all that is wanted."""
     if wanted.http_port is not None:
         wanted = wanted._replace(http=True)
+    # Other data or other ports in a subdirectory ask for a second cluster.
+    is_second = wanted.source or (wanted.base_port and has_nodes_here())
+    directory = Path.cwd() if is_second else project_directory()
+    wanted = wanted._replace(source=wanted.source or from_directory.project_data(directory))
     with interruptible():
-        is_new = not has_nodes_here()
-        had_keys = not is_new and load_nodes(Path.cwd())[0].config.has_keys
-        nodes = local_cluster().up(wanted, seconds=timeout_ms / 1000)
+        is_new = not has_node_files(directory)
+        had_keys = not is_new and load_nodes(directory)[0].config.has_keys
+        nodes = local_cluster(directory).up(wanted, seconds=timeout_ms / 1000)
+        from_directory.move_project(directory, wanted.source)
         if nodes[0].config.security.key is not None and not had_keys:
             asyncio.run(ask_here(_enforce_acls, timeout_ms / 1000))
         # The data that `--from` has brought may still have to be replicated.
@@ -167,7 +173,7 @@ def http_lines(nodes: list[LocalNode]) -> Iterator[str]:
 
 def _what_runs() -> str:
     try:
-        nodes = load_nodes(Path.cwd())
+        nodes = load_nodes(project_directory())
     except ConfigError:
         return "nothing was started."
     running = [node.name for node in nodes if running_process(node.config.data) is not None]
@@ -221,9 +227,10 @@ def up(
 ) -> Output:
     """Start the nodes that ./nodes describes, and return when all of them serve.
 
-    If there is no ./nodes, it is created first. Nodes that run already keep running. With --secure,
-    keys are created in ./nodes/keys, and ./aegis.toml makes commands and applications in this
-    directory use them, as the administrator `client`. All others need a login and rights.
+    If there is no ./nodes, it is created first, and a project that `aegis init` has made moves to
+    the cluster with its data. Nodes that run already keep running. With --secure, keys are created
+    in ./nodes/keys, and ./aegis.toml makes commands and applications in this directory use them, as
+    the administrator `client`. All others need a login and rights.
 
     --secure, --http, --ui and --remote-storage can be added later, and stay on. Nodes that run are
     then restarted: for keys all together, and otherwise one after the other.
@@ -366,7 +373,7 @@ async def status(
     view = await _status_when_ready(wait_ms / 1000)
     elsewhere = click.get_current_context().params["bootstrap"]
     is_here = not elsewhere and has_nodes_here()
-    expected = [node.name for node in load_nodes(Path.cwd())] if is_here else []
+    expected = [node.name for node in load_nodes(project_directory())] if is_here else []
     if as_json:
         write_json(view, default=datetime.isoformat)
     else:

@@ -11,13 +11,23 @@ from typing import TYPE_CHECKING, Final, Unpack
 import click
 
 from aegis_cluster import versions
+from aegis_cluster.basics.project import (
+    NODES_DIRECTORY,
+    PROJECT_FILE,
+    has_node_files,
+    project_directory,
+)
 from aegis_cluster.cli.connection import Command, ask_here
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.config import load_streaming_config
+from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import DEFAULT_REPLICATION
+from aegis_cluster.node.directory.identity import cluster_id_in
 from aegis_cluster.node.local_cluster.adoption import UNFINISHED
 from aegis_cluster.node.local_cluster.discovery import embedded_engines
 from aegis_cluster.node.local_cluster.node_files import LocalNode, bootstrap_of
+from aegis_cluster.node.local_cluster.toml_text import update_project_file
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status import ConnectionOptions
@@ -37,8 +47,28 @@ def from_option(command: Command) -> Command:
     )(command)
 
 
+def project_data(directory: Path) -> Path | None:
+    """Return the data that a new cluster in this directory takes over, by its project file."""
+    file = directory / PROJECT_FILE
+    place = load_streaming_config(file).bootstrap if file.exists() else None
+    if isinstance(place, str) and not has_node_files(directory):
+        raise ConfigError(
+            f"{file} names the cluster at {place}, so nothing here would use a new one. Remove its"
+            " `bootstrap`, or run this in another directory."
+        )
+    return place.resolve() if isinstance(place, Path) and cluster_id_in(place) else None
+
+
+def move_project(directory: Path, source: Path | None) -> None:
+    """Let a project use its nodes, if they have replaced its directory."""
+    file = directory / PROJECT_FILE
+    place = load_streaming_config(file).bootstrap if file.exists() else None
+    if (source or isinstance(place, Path)) and place != directory / NODES_DIRECTORY:
+        update_project_file(directory, {"streaming.bootstrap": f"./{NODES_DIRECTORY}"})
+
+
 def is_unfinished() -> bool:
-    return Path(UNFINISHED).exists()
+    return (project_directory() / UNFINISHED).exists()
 
 
 def finish(nodes: list[LocalNode], timeout_s: float) -> None:
@@ -67,12 +97,13 @@ def finish(nodes: list[LocalNode], timeout_s: float) -> None:
         raise
     # These files are copies of changelogs, and a cluster's workers keep theirs elsewhere.
     shutil.rmtree(nodes[0].config.data / "streams", ignore_errors=True)
-    Path(UNFINISHED).unlink(missing_ok=True)
+    (project_directory() / UNFINISHED).unlink(missing_ok=True)
     copies = f"{replicas} replicas in sync" if replicas > 1 else "one replica"
     note(
         f"All topics and positions are in the cluster, with {copies}.",
         f"Keep {nodes[0].config.data.resolve()}: it is the data of {nodes[0].name} now.",
-        f"Start the application with AEGIS_BOOTSTRAP={bootstrap_of(nodes)}",
+        f"Programs in {project_directory()} use it now. Start others with"
+        f" AEGIS_BOOTSTRAP={bootstrap_of(nodes)}",
     )
     if release < versions.NEWEST:
         name = versions.name_of(release)
@@ -81,7 +112,7 @@ def finish(nodes: list[LocalNode], timeout_s: float) -> None:
 
 def warn_of_data_left_out() -> None:
     """Inform the user of a new, empty cluster about the applications' directories beside it."""
-    for folder in embedded_engines(Path.cwd()):
+    for folder in embedded_engines(project_directory()):
         note(
             f"This cluster does not have the data in ./{folder.name}. To continue with that data,"
             f" stop this cluster, and run `aegis cluster up --from {shlex.quote(str(folder))}` in"

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from aegis_cluster import limits
+from aegis_cluster.basics.project import (
+    has_node_files,
+    project_directory,
+)
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.connection import Output, prints_result, timeout_option
 from aegis_cluster.cli.migration import commands as migration
@@ -26,13 +29,14 @@ from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.node.directory.run_file import running_process
 from aegis_cluster.node.local_cluster.kafka_probe import serves
 from aegis_cluster.node.local_cluster.node_files import (
-    NODES_DIRECTORY,
     ClusterOptions,
     LocalNode,
     load_nodes,
 )
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from aegis_cluster.config import HostPort
 
 _ANSWER_S: Final = 1.0
@@ -142,7 +146,7 @@ def status() -> Output:
     _check_nodes_exist()
     answers = {
         str(node.config.kafka_reached_at): serves(node.config, 1, _ANSWER_S)
-        for node in load_nodes(Path.cwd())
+        for node in load_nodes(project_directory())
         if node.config.kafka is not None
     }
     silent = [address for address, does in answers.items() if not does]
@@ -158,10 +162,10 @@ def status() -> Output:
 
 
 def _check_nodes_exist() -> None:
-    if not any(Path(NODES_DIRECTORY).glob("*.toml")):
+    if not has_node_files(project_directory()):
         raise ConfigError(
-            f"{Path.cwd()} has no brokers. Go to the directory in which `aegis kafka up` has"
-            " started them."
+            f"{project_directory()} has no brokers. Go to the directory in which `aegis kafka up`"
+            " has started them."
         )
 
 
@@ -173,7 +177,7 @@ def _served_at(nodes: list[LocalNode]) -> list[HostPort]:
 def _all_run() -> bool:
     """Whether every node of this directory runs as a broker."""
     try:
-        nodes = load_nodes(Path.cwd())
+        nodes = load_nodes(project_directory())
     except ConfigError:
         return False
     return all(node.config.kafka and running_process(node.config.data) for node in nodes)

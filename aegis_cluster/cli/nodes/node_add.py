@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from aegis_cluster import limits
+from aegis_cluster.basics.project import project_directory
 from aegis_cluster.cli.connection import (
     Output,
     bootstrap_option,
@@ -169,9 +170,11 @@ def _add_here(
 
     deadline = time.monotonic() + seconds
     here = resolve_cluster(None)
-    nodes = load_nodes(Path.cwd())
+    nodes = load_nodes(project_directory())
     cluster = Cluster(*here, nodes[-1].config, seconds)
-    number = _next_number(load_nodes(Path.cwd(), with_removed=True), asyncio.run(cluster.nodes()))
+    number = _next_number(
+        load_nodes(project_directory(), with_removed=True), asyncio.run(cluster.nodes())
+    )
     change = added_node([n for n in nodes if n.config.node_id != number], number, options)
     config = change.node.config
     answers: list[NodeAdded] = []

@@ -35,8 +35,9 @@ class WorkerProgram(Program):
 
     def load(self) -> None:
         from aegis_cluster.background.parts import is_task_function
+        from aegis_cluster.client.service import BackgroundPart
 
-        self._loaded = load_variable(self.name, example="app:jobs")
+        self._loaded = load_variable(self.name, example="app:jobs", kind=BackgroundPart)
         if is_task_function(self._loaded):
             raise click.BadParameter(f"{self.name} is one task; name its TaskQueue instead")
         if not callable(self._loaded):

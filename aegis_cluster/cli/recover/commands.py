@@ -8,11 +8,11 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING, Unpack
 
 import click
 
+from aegis_cluster.basics.project import project_directory
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import Command, Output, cluster_command, send_request
@@ -144,7 +144,7 @@ def _mark_given_up(plan: RecoveryPlan, cluster_id: str) -> None:
     given_up = [plan.table.nodes[node] for node in plan.start.given_up] if plan.start else []
     with suppress(ConfigError):  # there are no nodes here
         if given_up:
-            for _, config in load_nodes(Path.cwd(), with_removed=True):
+            for _, config in load_nodes(project_directory(), with_removed=True):
                 for info in given_up:
                     if info.name == config.name and cluster_id_in(config.data) == cluster_id:
                         note_removed(config.data, str(removed_node_error(info)))

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from aegis_cluster.basics.project import project_directory
 from aegis_cluster.cli.loading import processor_maker, users_code
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.removal.flow import removal_command
@@ -68,7 +69,7 @@ def _node_directories(engine: StreamingEngine) -> list[Path]:
     from aegis_cluster.node.local_cluster.node_files import load_nodes
 
     with suppress(ConfigError, OSError):
-        directories = (node.config.data for node in load_nodes(Path.cwd()))
+        directories = (node.config.data for node in load_nodes(project_directory()))
         cluster_id = engine.cluster.metadata.cluster_id
         return [data for data in directories if cluster_id_in(data) == cluster_id]
     return []

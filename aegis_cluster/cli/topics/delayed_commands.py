@@ -84,9 +84,11 @@ def when_of(delay: Seconds | None, at: str | None) -> dict[str, Any]:
     if delay is not None and at is not None:
         raise click.UsageError("Give --delay or --at, not both.")
     try:
-        time = None if at is None else datetime.fromisoformat(at).astimezone()
-    except (ValueError, OverflowError):
+        time = None if at is None else datetime.fromisoformat(at)
+    except ValueError:
         raise click.UsageError(f"--at is {at!r}; give a time such as 2031-05-01T09:00Z.") from None
+    if time is not None and time.tzinfo is None:  # as in all other commands
+        time = time.replace(tzinfo=UTC)
     DeliveryTime.of(delay, time)
     return {"delay": delay, "at": time}
 

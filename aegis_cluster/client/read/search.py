@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import UTC, datetime
 from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
@@ -150,6 +150,17 @@ def parse_time(given: object, what: str) -> datetime:
     except ValueError:
         hint = 'give a datetime with a time zone, or how long ago, such as "1h"'
         raise Misuse(f"{what} is {given!r:.60}; {hint}.") from None
+
+
+def time_from_text(text: str, what: str) -> datetime:
+    """Read a time that somebody has typed: in ISO 8601, where no zone means UTC, or as how long
+    ago it was. Raises `Misuse`."""
+    # A Unix time may look like a day and an hour.
+    if not text.isdecimal() or len(text) == len("20260131"):
+        with suppress(ValueError):
+            time = datetime.fromisoformat(text)
+            return time if time.tzinfo else time.replace(tzinfo=UTC)
+    return parse_time(text, what)
 
 
 class Searcher:

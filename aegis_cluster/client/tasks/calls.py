@@ -7,6 +7,7 @@ encoded delayed message in the internal topic `DELAYED_TOPIC`.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -73,6 +74,7 @@ class TaskClient:
         self.is_provided = False
         """Whether a `TaskQueue` has made sure that the tasks have a queue."""
         self._used_at = 0.0
+        self.workers_looked_at = -math.inf
         self.holder = ""
         """The queue that is known to have the task table."""
         self.cursors: dict[str, Any] = {}

@@ -14,7 +14,7 @@ from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.fixed_messages import frozen_payload
 from aegis_cluster.client.message import now_ms
 from aegis_cluster.client.subscriptions.job import CURRENT_JOB
-from aegis_cluster.client.tasks import cancelling, delayed, failed
+from aegis_cluster.client.tasks import absent_workers, cancelling, delayed, failed
 from aegis_cluster.client.tasks.calls import task_client_for_reading
 from aegis_cluster.client.tasks.ids import parse_id
 from aegis_cluster.client.tasks.results import decode_value
@@ -257,6 +257,9 @@ class Task:
             return await self._wait(timeout, with_details=with_details)
 
     async def _wait(self, timeout: Timeout, *, with_details: bool) -> TaskLookup:
+        notice = asyncio.get_running_loop().call_later(
+            absent_workers.PATIENCE_S, absent_workers.log_if_absent, self._session, self.topic
+        )
         try:
             if timeout is None:
                 return await self._watch(with_details=with_details)
@@ -264,13 +267,16 @@ class Task:
                 return await self._watch(with_details=with_details)
         except TimeoutError:
             pass
+        finally:
+            notice.cancel()
+        why = ""
         with suppress(AegisError):  # a finished task has its result within any timeout
             _, lookup = await self._look_up_task(self._session.deadline(SEARCH_S))
             if lookup.view.state in FINAL_STATES:
                 return lookup
-        raise ResultTimeout(
-            f"The task {self.id} has not finished within {seconds_text(timeout)}; it goes on."
-        )
+            why = await absent_workers.why_waiting(self._session, self.topic)
+        text = f"The task {self.id} has not finished within {seconds_text(timeout)}; it goes on."
+        raise ResultTimeout(f"{text} {why}".rstrip())
 
     async def _watch(self, *, with_details: bool) -> TaskLookup:
         session = self._session

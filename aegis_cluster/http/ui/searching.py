@@ -13,7 +13,6 @@ import heapq
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import replace
-from datetime import UTC, datetime
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
@@ -33,8 +32,8 @@ from aegis_cluster.client.read.search import (
     in_order,
     is_match,
     message_of,
-    parse_time,
     search_of,
+    time_from_text,
 )
 from aegis_cluster.errors import Misuse
 from aegis_cluster.http.access import reauthorize
@@ -47,6 +46,8 @@ from aegis_cluster.http.ui.parameters import count
 from aegis_cluster.wire import exact_json
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from aegis_cluster.client.read.scan import Ranges
     from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.data.shapes import Problem
@@ -187,7 +188,7 @@ def _search_in(call: HttpCall, info: TopicInfo) -> Search:
         info.name,
         conditions,
         start=position(query.get("from", "").strip() or "earliest", "from"),
-        until=_time(until, "`until`") if until else None,
+        until=time_from_text(until, "`until`") if until else None,
         partition=partition,
         offset=None,
         last=count(call, "last", 0) or None,
@@ -200,17 +201,7 @@ def position(text: str, name: str) -> Offset:
         return Offset.of(text)
     if text.isdecimal():
         return Offset.at(whole(text, name))
-    return Offset.at_time(_time(text, f"`{name}`"))
-
-
-def _time(text: str, what: str) -> datetime:
-    if text.isdecimal() and len(text) != len("20260131"):
-        return parse_time(text, what)  # which refuses a Unix time; the next line might misread it
-    try:
-        time = datetime.fromisoformat(text)
-    except ValueError:
-        return parse_time(text, what)
-    return time if time.tzinfo else time.replace(tzinfo=UTC)
+    return Offset.at_time(time_from_text(text, f"`{name}`"))
 
 
 # ---- the routes

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 import re
+import sys
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
@@ -14,6 +16,8 @@ from urllib.parse import parse_qsl, unquote
 from aegis_cluster.basics.options import check_names, invalid_option
 from aegis_cluster.client.location import locate
 from aegis_cluster.errors import ConfigError
+
+log = logging.getLogger(__name__)
 
 SCHEME: Final = "aegis://"
 _PREFIX: Final = re.compile(r"[A-Za-z0-9][\w.-]{0,59}", re.ASCII)
@@ -24,7 +28,7 @@ _NOT_IN_TOPICS: Final = re.compile(r"[^\w.-]", re.ASCII)
 class Address(NamedTuple):
     """Where the cluster is, and how its topics are named.
 
-    bootstrap: None: that of the environment.
+    bootstrap: None: that of the environment or the project.
     prefix: the beginning of all topics.
     """
 
@@ -48,7 +52,7 @@ class Address(NamedTuple):
                 raise ConfigError(
                     f"The URL does not begin with {SCHEME}. Write {SCHEME}127.0.0.1:7101 for a"
                     f" cluster, {SCHEME}/var/lib/shop for a directory, or {SCHEME} alone for"
-                    " AEGIS_BOOTSTRAP."
+                    " the project's data."
                 )
             place, _, asked = url.removeprefix(SCHEME).partition("?")
             places.append(unquote(place))
@@ -83,7 +87,27 @@ def _bootstrap(place: str) -> str | None:
             )
         place = ",".join(f"tcp://{node.rstrip('/')}" for node in place.split(","))
     found = locate(place, None)
-    return os.path.abspath(found.expanduser()) if isinstance(found, Path) else place
+    return _absolute(found.expanduser()) if isinstance(found, Path) else place
+
+
+@cache
+def _log_new(path: str) -> None:
+    log.warning("%s is a new, empty directory. Workers that start elsewhere do not read it.", path)
+
+
+def _absolute(path: Path) -> str:
+    """Return a directory as it is named from here. Raises `ConfigError` if the program has started
+    outside its project, as from cron, since no worker would read a new directory there."""
+    if not path.is_absolute() and not path.exists():
+        for root in (*map(Path, sys.path), *Path.cwd().parents):
+            if os.path.isfile(Path(root, path, "identity")):
+                raise ConfigError(
+                    f"{os.path.abspath(path)} does not exist, but {Path(root, path)} does. Give the"
+                    f" URL an absolute path, or run `aegis init ./{path}` in {root} and write"
+                    f" {SCHEME} alone."
+                )
+        _log_new(os.path.abspath(path))
+    return os.path.abspath(path)
 
 
 @lru_cache(maxsize=1_024)

@@ -12,6 +12,7 @@ import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.project import NODES_DIRECTORY
 from aegis_cluster.errors import ConfigError, NotReady
 from aegis_cluster.host import system
 from aegis_cluster.node.directory.address_file import has_other_nodes
@@ -23,7 +24,7 @@ from aegis_cluster.node.directory.identity import (
     read_identity,
 )
 from aegis_cluster.node.directory.run_file import holder_of, running_process
-from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes
+from aegis_cluster.node.local_cluster.node_files import load_nodes
 from aegis_cluster.storage.files.disk import RealDisk
 
 if TYPE_CHECKING:

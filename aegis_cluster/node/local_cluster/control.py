@@ -22,6 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
 
 from aegis_cluster import limits, versions
+from aegis_cluster.basics.project import NODES_DIRECTORY
 from aegis_cluster.cluster.internal_logs import USUAL_MAX
 from aegis_cluster.errors import (
     AegisError,
@@ -45,7 +46,6 @@ from aegis_cluster.node.local_cluster.free_ports import free_base_port, is_taken
 from aegis_cluster.node.local_cluster.kafka_probe import is_served, serves
 from aegis_cluster.node.local_cluster.local_keys import write_node_key
 from aegis_cluster.node.local_cluster.node_files import (
-    NODES_DIRECTORY,
     ClusterOptions,
     FileEdit,
     LocalNode,

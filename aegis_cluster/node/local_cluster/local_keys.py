@@ -9,9 +9,10 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.config import DEFAULT_FILE, load_streaming_config
+from aegis_cluster.basics.project import PROJECT_FILE
+from aegis_cluster.config import load_streaming_config
 from aegis_cluster.errors import ConfigError
-from aegis_cluster.host import owners
+from aegis_cluster.node.local_cluster.toml_text import update_project_file
 from aegis_cluster.security.keys import (
     PUBLIC_SUFFIX,
     is_key_name,
@@ -33,12 +34,6 @@ GATEWAY_KEY: Final = "node.security.gateway"
 
 CLIENT: Final = "client"
 """The user as whom commands act in the directory of a new cluster."""
-
-_CLIENT_KEYS: Final = """\
-[streaming.security]
-key = "nodes/keys/client.key"
-servers = "nodes/keys/peers"
-"""
 
 
 def key_settings(node: NodeConfig, *, secure: bool, with_gateway: bool) -> dict[str, str]:
@@ -68,7 +63,9 @@ def write_keys(folder: Path, node: NodeConfig, settings: Mapping[str, object]) -
     keys = folder / KEYS_DIRECTORY
     clients = node.security.clients or keys / "clients"
     if NODE_KEY in settings:
-        _write_client_file(folder.parent)
+        file = folder.parent / PROJECT_FILE
+        if not file.exists() or load_streaming_config(file).security.key is None:
+            _name_client_keys(folder.parent, CLIENT)
         _write_pair(keys, node.name, keys / "peers")
         _write_pair(keys, CLIENT, clients)
     if GATEWAY_KEY in settings:
@@ -105,8 +102,7 @@ def act_as(folder: Path, user: str) -> None:
     folder: that of the node files.
     """
     _write_pair(folder / KEYS_DIRECTORY, user, folder / KEYS_DIRECTORY / "clients")
-    settings = _CLIENT_KEYS.replace(f"/{CLIENT}.key", f"/{user}.key")
-    (folder.parent / DEFAULT_FILE).write_text(settings, encoding="utf-8")
+    _name_client_keys(folder.parent, user)
 
 
 def _write_pair(keys: Path, name: str, accepted: Path) -> None:
@@ -121,17 +117,9 @@ def _write_pair(keys: Path, name: str, accepted: Path) -> None:
     write_public(pair, accepted / f"{name}{PUBLIC_SUFFIX}")
 
 
-def _write_client_file(directory: Path) -> None:
-    file = directory / DEFAULT_FILE
-    if not file.exists():
-        file.write_text(_CLIENT_KEYS, encoding="utf-8")
-        owners.give(file)
-    elif load_streaming_config(file).security.key is None:
-        error = ConfigError(
-            f"{file} names no keys, and the cluster is to have some. Add these lines:",
-            file=str(file),
-            key="streaming.security",
-        )
-        for line in _CLIENT_KEYS.splitlines():
-            error.add_note(line)
-        raise error
+def _name_client_keys(directory: Path, user: str) -> None:
+    settings = {
+        "streaming.security.key": f"nodes/{KEYS_DIRECTORY}/{user}.key",
+        "streaming.security.servers": f"nodes/{KEYS_DIRECTORY}/peers",
+    }
+    update_project_file(directory, settings)

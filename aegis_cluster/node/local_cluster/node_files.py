@@ -20,6 +20,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import limits
+from aegis_cluster.basics.project import NODES_DIRECTORY
 from aegis_cluster.config import BASE_PORT_MIN, PORT_MAX, HostPort, NodeAddress, port_span
 from aegis_cluster.errors import ConfigError, NotReady, StorageFailed
 from aegis_cluster.host import owners, system
@@ -44,7 +45,6 @@ from aegis_cluster.storage.files.disk import RealDisk
 if TYPE_CHECKING:
     from pathlib import Path
 
-NODES_DIRECTORY: Final = "nodes"
 NODES_DEFAULT: Final = 3
 BASE_PORT_DEFAULT: Final = 7000
 PORTS_PER_NODE: Final = 100
@@ -344,15 +344,7 @@ def _change(
     with_gateway = bool(gateways or config.gateway_addresses)
     settings |= key_settings(config, secure=wanted.secure, with_gateway=with_gateway)
     settings |= _login_settings(config, settings)
-    try:
-        return FileEdit(node, gateways, settings, with_settings(text, settings))
-    except ValueError as error:
-        lines = ", ".join(f"`{key} = {json.dumps(value)}`" for key, value in settings.items())
-        raise ConfigError(
-            f"{node.file} is written in a way that this command cannot add to. Add {lines} while"
-            " the node is down.",
-            file=str(node.file),
-        ) from error
+    return FileEdit(node, gateways, settings, with_settings(text, settings))
 
 
 def _login_settings(node: NodeConfig, settings: Mapping[str, object]) -> dict[str, bool]:

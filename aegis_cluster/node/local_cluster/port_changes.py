@@ -68,13 +68,6 @@ def moves_for(nodes: Sequence[LocalNode], wanted: ClusterOptions) -> list[FileEd
             moved = replace(moved, join=peers)
             values["join"] = values["peers"]
         settings = {f"node.{key}": value for key, value in values.items()}
-        try:
-            text = with_settings(file.read_text("utf-8-sig"), settings)
-        except ValueError as error:
-            raise ConfigError(
-                f"{file} is written in a way that this command cannot change. Change its ports and"
-                " `peers` while the cluster is down.",
-                file=str(file),
-            ) from error
+        text = with_settings(file.read_text("utf-8-sig"), settings)
         changes.append(FileEdit(LocalNode(file, moved), {}, {}, text))
     return changes

@@ -16,10 +16,11 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.project import NODES_DIRECTORY
 from aegis_cluster.errors import AegisError, NotReady
 from aegis_cluster.host import children
 from aegis_cluster.node.local_cluster.control import LocalCluster
-from aegis_cluster.node.local_cluster.node_files import NODES_DIRECTORY, load_nodes, lock_node_files
+from aegis_cluster.node.local_cluster.node_files import load_nodes, lock_node_files
 
 if TYPE_CHECKING:
     from asyncio.subprocess import Process

@@ -207,7 +207,7 @@ def test_the_program_of_a_handler_ends_at_its_time_limit(shop, target):
 @pytest.mark.parametrize(
     ("target", "code", "says"),
     [
-        ("app", 2, 'is not like "app:jobs"'),
+        (":jobs", 2, 'is not like "app:jobs"'),
         ("shop:jobs", 2, "there is no module shop"),
         ("app:mails", 2, "app has no mails"),
         ("app:number", 2, "gives 7, not a Worker"),
