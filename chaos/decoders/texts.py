@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.cdc.configuration import load_connector
 from aegis_cluster.cdc.mysql.connection import Address
 from aegis_cluster.cli.records import BadInput, Source, read_rows
+from aegis_cluster.cli.records.typed_rows import TypedRows
 from aegis_cluster.client.message import EPOCH, ReceivedMessage
 from aegis_cluster.client.message_json import message_from_json, read_message_leniently
 from aegis_cluster.client.read import comparisons
@@ -39,7 +40,7 @@ STREAMING_TOML: Final = (
     b'[streaming]\nmax_message_size = "1MB"\ndefault_retention = "7d"\n'
     b'[streaming.consumer]\nmax_poll_records = 500\nsession_timeout = "30s"\n'
 )
-CSV: Final = b'id,amount\na1,"5"\nb2,7\n"quo\nted",8\n'
+CSV: Final = b'id,amount\na1,5\nb2,"7"\n"quo\nted",8\n'
 JSONL: Final = b'{"id": "a1", "amount": 5}\n{"id": [1, {"x": null}]}\n'
 JSON: Final = b'[\n{"id": "a\\u00e9", "at": [1.5e3, {"x": null}]},\n{"id": true}\n]\n'
 TSV: Final = b"id\tamount\na1\t5\n"
@@ -60,8 +61,12 @@ def _toml(load: Callable[[Path], Any], prefix: str) -> Callable[[bytes], Any]:
     return decode
 
 
-def _rows(kind: str) -> Callable[[bytes], Any]:
-    return lambda data: list(read_rows(Source(io.BytesIO(data), "input", len(data)), kind))
+def _rows(kind: str, name: str = "input", encoding: str = "utf-8") -> Callable[[bytes], Any]:
+    def read(data: bytes) -> list[Any]:
+        rows = read_rows(Source(io.BytesIO(data), name, len(data), encoding=encoding), kind)
+        return list(map(TypedRows({}).convert, rows) if kind == "csv" else rows)
+
+    return read
 
 
 MESSAGE: Final = (
@@ -118,9 +123,11 @@ DECODERS: Final = {
     ),
     "tsv": _written(_rows("tsv"), BadInput, TSV),
     "json": _written(_rows("json"), BadInput, JSON, JSONL),
-    "records of any format": _written(_rows("auto"), BadInput, CSV, TSV, JSON, JSONL),
-    "csv": Decoder(
-        _rows("csv"), (BadInput,), [CSV, gzip.compress(CSV), CSV.decode().encode("utf-16")]
+    "file without a suffix": _written(_rows("auto"), BadInput, b"one\ntwo, three\n"),
+    "jsonl file": _written(_rows("auto", "input.jsonl"), BadInput, JSON, JSONL),
+    "csv": Decoder(_rows("csv"), (BadInput,), [CSV, gzip.compress(CSV)]),
+    "csv in UTF-16": Decoder(
+        _rows("csv", encoding="utf-16"), (BadInput,), [CSV.decode().encode("utf-16")]
     ),
     "json lines": Decoder(
         _rows("jsonl"),
