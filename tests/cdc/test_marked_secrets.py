@@ -18,7 +18,7 @@ from aegis_cluster.cdc.edits.rejected import RejectedChanges
 from aegis_cluster.cdc.hidden_columns import TableColumns
 from aegis_cluster.cdc.mirror.columns import MirroredColumns
 from aegis_cluster.storage.journal.journal import Journal
-from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
+from aegis_cluster.stream.stores.sqlite_store import SqliteStore
 from aegis_cluster.stream.views.input_steps import LoggedStep
 from aegis_cluster.testing.postgres_server import postgres
 from aegis_cluster.testing.simulator.scheduler import SECOND
@@ -269,6 +269,51 @@ def test_mariadb(tmp_path, seed):
         run(tmp_path, ServerShop(server), 300 + seed)
 
 
+@pytest.fixture
+def small_shop(tmp_path):
+    with marked_shop(tmp_path, SQLiteShop(tmp_path), 0, nodes=1) as shop:
+        shop.write()
+        shop.running_connector = shop.connector(CDCConfig(), TopicConfig()).start()
+        shop.settle(shop.running_connector)
+        yield shop
+
+
+def with_mask(shop):
+    shop.running_connector.stop()
+    return shop.connector(CDCConfig(masks={"mail": "***"}), TopicConfig()).start().part.state
+
+
+def test_an_erasure_waits_for_the_files_of_a_processor_behind_a_sink(small_shop, monkeypatch):
+    shop = small_shop
+    shop.live_table().start()
+    shop.second_table().start()
+    shop.until("it has a copy", lambda: "the topic archived" in shop.leaks(["mail"]), every_s=1)
+    sweep = SqliteStore.sweep
+
+    def slow_sweep(store, now_ms):
+        return "archive" not in store._path.parts and sweep(store, now_ms)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SqliteStore, "sweep", slow_sweep)
+        state = with_mask(shop)
+        shop.until("it waits", lambda: "the state of archive" in (state.erasing or ""))
+        shop.sleep(10)
+        assert "the state of archive" in state.erasing
+    shop.until("it is erased", lambda: state.erasing is None)
+    assert shop.leaks(["mail"]) == []
+
+
+def test_a_view_forgets_the_deleted_rows_of_an_empty_table(small_shop):
+    shop = small_shop
+    shop.view().start()
+    shop.until("it has rows", lambda: "the file contacts.db" in shop.leaks(["mail"]), every_s=1)
+    shop.change("DELETE FROM users")
+    shop.settle(shop.running_connector)
+    state = with_mask(shop)
+    shop.until("it is erased", lambda: state.erasing is None)
+    assert shop.leaks(["mail"]) == []
+
+
 def hashed(value):
     return blake2b(value.encode(), digest_size=8).hexdigest()
 
@@ -332,9 +377,6 @@ MISTAKES = {
         replacing(erasure, "_behind", lambda *_: []), [("mask", "stop_reader")], (),
     ),
     "live tables are left": (replacing(erasure, "_stages", lambda *_: []), MASK, ("live_table",)),
-    "workers are not awaited": (
-        replacing(ActiveTasks, "swept_ms", 0), [("mask", "keep_writing")], ("view",),
-    ),
     "dead letters are left": (
         replacing(RejectedChanges, "_is_erased", lambda *_: False), MASK, ("picky_mirror",),
     ),
