@@ -176,7 +176,8 @@ def test_the_command_can_go_on_after_a_row_that_was_too_large(tmp_path):
     shop = f"sqlite:{tmp_path}/shop.db"
     into = f"sqlite:{tmp_path}/report.db"
     words = "view", "run", "views.sql", "--source", shop, "--into", into, "--bootstrap=./data"
-    (tmp_path / "views.sql").write_text("CREATE MATERIALIZED VIEW v AS SELECT sum(id) AS n FROM t")
+    query = "SELECT sum(id) AS n FROM t WHERE file IS NULL"  # the feed has only what it reads
+    (tmp_path / "views.sql").write_text(f"CREATE MATERIALIZED VIEW v AS {query}")
     run(
         shop, "CREATE TABLE t (id INTEGER PRIMARY KEY, file BLOB)", "INSERT INTO t VALUES (1, NULL)"
     )
