@@ -100,17 +100,25 @@ def test_tombstones_wait_until_the_old_partitions_are_compacted(monkeypatch):
 
 
 def test_a_backup_that_continues_an_earlier_one_brings_no_value_back():
+    """Each archive gets its second backup at another moment of the tombstones' way."""
+
     async def work(world, engine):
-        archive = MemoryArchive()
+        archives = [MemoryArchive() for _ in range(12)]
         await engine.publish_many(TOPIC, round_of(0))
         await asyncio.sleep(10)
-        await create_backup(engine.cluster, archive, timeout_s=10)
+        for archive in archives:
+            await create_backup(engine.cluster, archive, timeout_s=10)
         table = await grow_and_delete(engine)
+        for archive in archives:
+            await asyncio.sleep(2)
+            await create_backup(engine.cluster, archive, timeout_s=10)
         await until_none_is_left(engine, table)
-        await create_backup(engine.cluster, archive, timeout_s=10)
-        restore = TopicRestore(SavedCluster(Backup(archive)), TOPIC, "again", lambda *_: None)
-        await restore.run(engine.cluster, 10)
-        await check(engine, table, "again")
+        for archive in archives:
+            await create_backup(engine.cluster, archive, timeout_s=10)
+        for number, archive in enumerate(archives):
+            saved = SavedCluster(Backup(archive))
+            await TopicRestore(saved, TOPIC, f"t{number}", lambda *_: None).run(engine.cluster, 10)
+            await check(engine, table, f"t{number}")
 
     in_cluster(work, nodes=1, **COMPACTED)
 

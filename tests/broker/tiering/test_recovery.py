@@ -6,6 +6,7 @@ from aegis_cluster.backup.create import create_backup
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.topic import TopicRestore
+from aegis_cluster.broker.recovery import hanging
 from aegis_cluster.broker.tiering import planning
 from aegis_cluster.cli.recover import report
 from aegis_cluster.cli.recover.steps import RecoveryRun
@@ -118,9 +119,9 @@ def test_a_transaction_keeps_its_outcome_if_its_marker_was_not_uploaded(
     cluster, aborts, monkeypatch
 ):
     monkeypatch.setattr(planning, "PAGE_OBJECTS", 64)
+    monkeypatch.setattr(hanging, "_end", lambda *_: None)  # which would have to guess
     cluster.fill(5, replication_factor=1)
     cluster.transact(range(5, 25), aborts=aborts)
-    cluster.transact([50], aborts=not aborts)  # so its coordinator has forgotten the first one
     cluster.wait_until_remote()
     lose_only_replica(cluster)
     for name in [name for name in cluster.store.files if int(name.split("/")[-1][:20]) > 12]:
