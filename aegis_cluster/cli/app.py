@@ -17,6 +17,7 @@ from typing import Any, Final
 import click
 
 from aegis_cluster import versions
+from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.basics.text.printable import escape_controls, escape_controls_in_lines
 from aegis_cluster.cli import interrupts
 from aegis_cluster.cli.output.terminal import (
@@ -36,6 +37,11 @@ WRONG_USAGE: Final = 2
 INTERRUPTED: Final = 130
 DEBUG_VARIABLE: Final = "AEGIS_DEBUG"
 PROGRAM: Final = "aegis"
+_EXTRAS: Final = {
+    **dict.fromkeys(("duckdb", "numpy", "pyarrow", "sqlglot"), "sql"),
+    **dict.fromkeys(("confluent_kafka", "javaproperties"), "kafka"),
+}
+"""The extra that has each library."""
 
 
 class CommandFailed(click.ClickException):
@@ -254,6 +260,9 @@ def run(arguments: Sequence[str]) -> int:
         characters = error.object[error.start : error.end]
         return _failed(error, WRONG_USAGE, f"{characters!r} cannot be written as {error.encoding}.")
     except (Exception, InvariantBroken) as error:  # noqa: BLE001 - the top of the program
+        if isinstance(error, ModuleNotFoundError) and (extra := _EXTRAS.get(error.name or "")):
+            text = f"This needs {error.name}; run `{install_command(extra)}`."
+            return _failed(error, WRONG_USAGE, text)
         return _failed(error, FAILED, f"internal error ({type(error).__name__}): {error}")
     finally:
         MessageFormat.are_json = False
