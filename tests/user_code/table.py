@@ -52,7 +52,7 @@ EXEMPT = {
         *Target.ask *Target.begin *Target.bound *Target.delete_equal *Target.empty *Target.execute
         *Target.pieces *Target.prepare *Target.present *Target.query *Target.rehearse *Target.row
         *Target.stored *Target.switch *Target.unfit_column *Target.write Target
-        SQLiteTarget.change_key
+        SQLiteTarget.change_key *Source.without_keys TopicConfig.check_change
         Avg.add Avg.remove Avg.result Count.add Count.remove Count.result Max.add Max.remove
         Max.result Min.add Min.remove Min.result Reduce.add Reduce.remove Reduce.result Sum.add
         Sum.remove Sum.result CDCConfig.masked CDCConfig.seen DatabaseSink.write EventStore.decode
