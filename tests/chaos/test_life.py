@@ -35,7 +35,7 @@ HARMLESS = {
     ),
     "changes no topic": (
         "backup delete", "backup prune", "consumer forget", "group delete", "group skip",
-        "txn abort", "keys *", "user *", "acl *", "quota *",
+        "init", "txn abort", "keys *", "user *", "acl *", "quota *",
     ),
     "concerns the topics of a feature, which has its own workload": (
         "queue *", "task *", "schedule *", "later *", "stream *", "view *", "cdc *", "event *",
