@@ -150,7 +150,7 @@ class TestStreaming:
         self.write(tmp_path, '[streaming.security]\nkey = "~/a.key"\nservers = "./~/servers"\n')
         security = load_streaming_config(environ={}).security
         assert security.key == tmp_path / "home" / "a.key"
-        assert security.servers == Path("~/servers")  # a folder whose real name is `~`
+        assert security.servers == tmp_path / "~/servers"  # a folder that is named `~`
         environ = {"AEGIS_STREAMING__SECURITY__KEY": "~/b.key"}
         found = load_streaming_config(environ=environ).security.key
         assert found == tmp_path / "home" / "b.key"

@@ -145,6 +145,7 @@ ensure_environment() {
 # Runs a command whose temporary files and caches stay in the checkout.
 in_checkout() {
     mkdir -p "$ROOT/.tmp"
+    chmod +t "$ROOT/.tmp" # tests then find no aegis.toml or nodes of the checkout
     TMPDIR=$ROOT/.tmp PIP_CACHE_DIR=$VENV/cache/pip "$@"
 }
 

@@ -576,7 +576,7 @@ def test_a_topic_has_one_event_time() -> None:
 
 
 def test_an_invalid_engine_or_application_id_is_refused_at_once() -> None:
-    with pytest.raises(Misuse, match="give a StreamingEngine, or None"):
+    with pytest.raises(Misuse, match="give a StreamingEngine, or leave it out"):
         StreamProcessor("tcp://127.0.0.1:7101", "app")  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="application_id = 5"):
         StreamProcessor(None, 5)  # type: ignore[arg-type]
