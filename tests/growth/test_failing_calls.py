@@ -37,6 +37,8 @@ class Reports:
             async with engine.producer() as producer:
                 pending = [await producer.send(TOPIC, it, timeout=TIMEOUT_S) for it in messages]
                 outcomes = await asyncio.gather(*pending, return_exceptions=True)
+                closed = await asyncio.gather(producer.close(), return_exceptions=True)
+                assert closed == [None], "It has raised an error that was awaited."
         for message, outcome in zip(messages, outcomes, strict=False):
             if isinstance(outcome, Refused):
                 self.refused.add(message.payload)

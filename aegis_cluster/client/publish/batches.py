@@ -135,16 +135,18 @@ class OpenBatch:
             batch.sent = lambda: self._notify((NO_OFFSET, now_ms()))
         return batch
 
-    def move(self) -> Callable[[BatchLocation | BaseException, int], None]:
+    def move(self) -> Callable[[BatchLocation | BaseException], None]:
         """Leave the records to other batches. Returns the function that takes their combined
-        outcome, and the number of those that are stored."""
+        outcome."""
         self._buffer.give_back(self._size)
         return self._moved_done
 
-    def _moved_done(self, result: BatchLocation | BaseException, stored: int) -> None:
+    def _moved_done(self, result: BatchLocation | BaseException) -> None:
         self._buffer.under_way.discard(self.outcome)
         if not self.outcome.is_known:
-            self.outcome.end(result, stored)  # the other batches have counted the rest as lost
+            self.outcome.end(result, self.count)
+        elif isinstance(result, BaseException):
+            self._buffer.lost.add(self.count, result)
 
     def _done(self, result: Outcome | AegisError) -> None:
         self._buffer.give_back(self._size)

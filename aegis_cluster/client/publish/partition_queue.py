@@ -82,7 +82,7 @@ class PendingBatch:
     """Whether the leader has refused it for good, because the topic has more partitions now."""
     is_compressing: bool = False
     """Whether a thread compresses it. It waits for that, and so do the batches after it."""
-    moved: Callable[[], Callable[[Any, int], None]] | None = None
+    moved: Callable[[], Callable[[Any], None]] | None = None
     """Called instead of `done` if its records go to other batches; see `OpenBatch.move`."""
 
     def note_progress(self, stored_at: float) -> None:

@@ -8,6 +8,7 @@ can overtake an earlier one.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -93,25 +94,26 @@ class KeyLayouts:
             batch.done(error)
             return
         slots = self._put_again(info, [tuple(record[1:]) for record in records], batch.deadline)
-        waiters = {outcome: outcome.waiter(0) for outcome in dict.fromkeys(s[0] for s in slots)}
+        # Only the old batch counts a failure as unseen, since its callers wait for that one.
+        counts = Counter(outcome for outcome, _ in slots)
+        waiters = {outcome: outcome.waiter(count) for outcome, count in counts.items()}
         ended = asyncio.gather(*waiters.values(), return_exceptions=True)
         assert batch.moved is not None
         finish = batch.moved()
-        ended.add_done_callback(lambda _: finish(*_combined(slots, waiters)))
+        ended.add_done_callback(lambda _: finish(_combined(slots, waiters)))
 
 
 def _combined(
     slots: list[Slot], waiters: dict[BatchOutcome, asyncio.Future[BatchLocation]]
-) -> tuple[BatchLocation | BaseException, int]:
-    """Return the outcome of a batch from those of its records, and how many of these are stored."""
+) -> BatchLocation | BaseException:
+    """Return the outcome of a batch from those of its records."""
     errors = [error for waiter in waiters.values() if (error := waiter.exception()) is not None]
     if not errors:
         places = tuple(waiters[outcome].result().of_record(index) for outcome, index in slots)
         first = places[0]
-        whole = BatchLocation(first.partition, first.base_offset, len(slots), first.time_ms, places)
-        return whole, len(slots)
+        return BatchLocation(first.partition, first.base_offset, len(slots), first.time_ms, places)
     stored = sum(waiters[outcome].exception() is None for outcome, _ in slots)
     if not stored and not any(isinstance(error, OutcomeUnknown) for error in errors):
-        return errors[0], 0
+        return errors[0]
     why = f"The topic has grown, and some messages of this batch may not be stored. {errors[0]}"
-    return OutcomeUnknown(why), stored
+    return OutcomeUnknown(why)
