@@ -55,8 +55,9 @@ def test_a_missing_directory_is_never_begun_in_silence(project, capsys):
     shutil.rmtree("aegis-data")
     with pytest.raises(ConfigError, match=r"has no data\. .* `aegis init`"):
         stored()
-    assert run(["topic", "create", "orders"]) == 2
-    assert "`aegis init`" in capsys.readouterr().err
+    for command in (["topic", "create", "orders"], ["cluster", "up"]):
+        assert run(command) == 2
+        assert "`aegis init`" in capsys.readouterr().err
     assert run(["init"]) == run(["topic", "create", "orders"]) == 0
 
 

@@ -64,14 +64,11 @@ def test_new_node_files_name_the_keys_that_exist(tmp_path: Path) -> None:
     assert ensure_nodes(tmp_path, ClusterOptions(nodes=2)) == nodes
 
 
-def test_keys_are_not_created_if_the_configuration_would_not_use_them(tmp_path: Path) -> None:
-    (tmp_path / "aegis.toml").write_text("[streaming]\n")
-    with pytest.raises(ConfigError, match="Add these lines"):
-        ensure_nodes(tmp_path, ClusterOptions(secure=True))
-    ensure_nodes(tmp_path, ClusterOptions())
-    with pytest.raises(ConfigError, match="Add these lines"):
-        switch_on(tmp_path, ClusterOptions(secure=True))
-    assert not any(node.config.has_keys for node in load_nodes(tmp_path))
+def test_the_keys_are_added_to_a_projects_own_file(tmp_path: Path) -> None:
+    (file := tmp_path / "aegis.toml").write_text('[streaming]\nrequest_timeout = "7s"  # ours\n')
+    ensure_nodes(tmp_path, ClusterOptions(secure=True))
+    assert load_streaming_config(file).security.key == tmp_path / "nodes/keys/client.key"
+    assert '"7s"  # ours' in file.read_text()
 
 
 def test_the_default_is_three_nodes_with_one_shard_each(tmp_path: Path) -> None:
@@ -153,8 +150,10 @@ def test_an_addition_keeps_what_the_user_has_written(tmp_path: Path) -> None:
     after = '\n# ours\n[node.tls]  # too\ncertificate = "a.pem"\nkey = "a.key"\n'
     node.file.write_text(before + after)
     node.file.chmod(0o600)
-    switch_on(tmp_path, ClusterOptions(http=True, http_port=8500))
-    assert node.file.read_text() == f'{before}http = "127.0.0.1:8500"\n{after}'
+    (node,) = switch_on(tmp_path, ClusterOptions(http=True, http_port=8500))
+    assert node.config.http.port == 8500
+    others = node.file.read_text().replace('http = "127.0.0.1:8500"\n', "")
+    assert others.split() == (before + after).split()
     assert node.file.stat().st_mode & 0o777 == 0o600
 
 
@@ -177,11 +176,11 @@ def test_an_interrupted_addition_goes_on_with_its_ports(tmp_path: Path) -> None:
     assert [node.config.kafka.port for node in nodes] == [9192, 9193, 9194]
 
 
-def test_a_file_that_cannot_be_added_to_is_refused_with_the_lines(tmp_path: Path) -> None:
+def test_a_table_in_braces_is_added_to(tmp_path: Path) -> None:
     (node,) = ensure_nodes(tmp_path, ClusterOptions(nodes=1))
     node.file.write_text(node.file.read_text() + "security = {}\n")
-    with pytest.raises(ConfigError, match=r'Add `node.security.key = "keys/node-1.key"`, '):
-        switch_on(tmp_path, ClusterOptions(secure=True))
+    (node,) = switch_on(tmp_path, ClusterOptions(secure=True))
+    assert node.config.has_keys
 
 
 def test_no_gateway_is_added_whose_key_would_not_be_accepted(tmp_path: Path) -> None:

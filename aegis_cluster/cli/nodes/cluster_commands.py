@@ -128,7 +128,8 @@ def bring_up(wanted: ClusterOptions, timeout_ms: int) -> list[LocalNode]:
         is_new = not has_node_files(directory)
         had_keys = not is_new and load_nodes(directory)[0].config.has_keys
         nodes = local_cluster(directory).up(wanted, seconds=timeout_ms / 1000)
-        from_directory.move_project(directory, wanted.source)
+        if wanted.source is not None:
+            from_directory.move_project(directory)
         if nodes[0].config.security.key is not None and not had_keys:
             asyncio.run(ask_here(_enforce_acls, timeout_ms / 1000))
         # The data that `--from` has brought may still have to be replicated.

@@ -23,7 +23,6 @@ from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.config import load_streaming_config
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.limits import DEFAULT_REPLICATION
-from aegis_cluster.node.directory.identity import cluster_id_in
 from aegis_cluster.node.local_cluster.adoption import UNFINISHED
 from aegis_cluster.node.local_cluster.discovery import embedded_engines
 from aegis_cluster.node.local_cluster.node_files import LocalNode, bootstrap_of
@@ -49,6 +48,8 @@ def from_option(command: Command) -> Command:
 
 def project_data(directory: Path) -> Path | None:
     """Return the data that a new cluster in this directory takes over, by its project file."""
+    from aegis_cluster.client.location import require_data
+
     file = directory / PROJECT_FILE
     place = load_streaming_config(file).bootstrap if file.exists() else None
     if isinstance(place, str) and not has_node_files(directory):
@@ -56,15 +57,14 @@ def project_data(directory: Path) -> Path | None:
             f"{file} names the cluster at {place}, so nothing here would use a new one. Remove its"
             " `bootstrap`, or run this in another directory."
         )
-    return place.resolve() if isinstance(place, Path) and cluster_id_in(place) else None
+    if isinstance(place, Path) and place.name != NODES_DIRECTORY:
+        return require_data(place).resolve()
+    return None
 
 
-def move_project(directory: Path, source: Path | None) -> None:
-    """Let a project use its nodes, if they have replaced its directory."""
-    file = directory / PROJECT_FILE
-    place = load_streaming_config(file).bootstrap if file.exists() else None
-    if (source or isinstance(place, Path)) and place != directory / NODES_DIRECTORY:
-        update_project_file(directory, {"streaming.bootstrap": f"./{NODES_DIRECTORY}"})
+def move_project(directory: Path) -> None:
+    """Let a project use its nodes, which have taken over its data."""
+    update_project_file(directory, {"streaming.bootstrap": f"./{NODES_DIRECTORY}"})
 
 
 def is_unfinished() -> bool:
