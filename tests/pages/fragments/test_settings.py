@@ -22,7 +22,7 @@ def test_settings_of_clients():
     Path("aegis.toml").write_text(fragment("reference/configuration", "max_poll_records"))
     assert load_streaming_config().consumer.max_poll_records == 100
     Path("aegis.toml").write_text(fragment("operations/security", "[streaming.security]"))
-    assert load_streaming_config().security.key == Path("keys/billing.key")
+    assert load_streaming_config().security.key == Path.cwd() / "keys/billing.key"
 
 
 def test_settings_of_listeners():
