@@ -21,8 +21,6 @@ if TYPE_CHECKING:
 
 TOGETHER_BYTES: Final = 1 << 19
 """Smaller batches are joined, up to this size, so that each call of Arrow has enough to do."""
-_TIMES_MS: Final = (-62_135_596_800_000, 253_402_300_799_999)
-"""The years 1 to 9999. Kafka's clients can write any number, such as one of nanoseconds."""
 
 
 class BinaryColumn:
@@ -92,7 +90,7 @@ class Rows(NamedTuple):
     @classmethod
     def in_buffers(cls, buffers: ArrowBuffers) -> Rows:
         offsets = np.frombuffer(buffers.offsets, np.int64)
-        times = np.frombuffer(buffers.timestamps, np.int64).clip(*_TIMES_MS)
+        times = np.frombuffer(buffers.timestamps, np.int64)
         keys = _binaries(len(offsets), buffers.keys)
         values = _binaries(len(offsets), buffers.values)
         return cls(offsets, times, keys, values, buffers.types)

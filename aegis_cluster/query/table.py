@@ -60,6 +60,8 @@ _GIVE_STORE: Final = (
     "Create the application's EventStore on this engine first, or give `aegis sql` its --store. To"
     " read events as they are stored, pass as_stored=True, or --as-stored."
 )
+_TIMES_MS: Final = (-62_135_596_800_000, 253_402_300_799_999)
+"""The years 1 to 9999. Kafka's clients can write any number, such as one of nanoseconds."""
 _SAMPLED_OFFSETS: Final = 32
 _QUICK_ATTEMPTS: Final = 4
 """How often a query with a limit begins again before it learns from all of a large topic."""
@@ -438,10 +440,10 @@ class TopicTable:
         match column.name:
             case "partition":
                 return pa.array(np.full(len(rows.offsets), part.partition, np.int32))
-            case "offset" | "time":
-                return pa.array(
-                    rows.offsets if column.name == "offset" else rows.times, column.type
-                )
+            case "offset":
+                return pa.array(rows.offsets, column.type)
+            case "time":
+                return pa.array(rows.times.clip(*_TIMES_MS), column.type)
             case "key":
                 return decoding.texts(rows.keys, "key")
             case "payload":

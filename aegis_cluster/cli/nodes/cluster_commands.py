@@ -40,6 +40,7 @@ from aegis_cluster.cli.nodes import from_directory, move_commands
 from aegis_cluster.cli.nodes.chaos_command import chaos
 from aegis_cluster.cli.output.terminal import note, write_json
 from aegis_cluster.cli.recover.commands import recover_cluster
+from aegis_cluster.config import load_streaming_config
 from aegis_cluster.errors import ConfigError, Forbidden, Unavailable
 from aegis_cluster.monitoring.explain.findings import join_names, pluralize
 from aegis_cluster.node.directory.run_file import running_process
@@ -116,13 +117,20 @@ remote_storage_option: Final = click.option(
 )
 
 
+def directory_to_start(wanted: ClusterOptions) -> Path:
+    """A subdirectory gets a cluster of its own, unless `aegis init` has made it part of a project.
+    Other data or other ports ask for a second cluster there too."""
+    has_ports = wanted.base_port or wanted.kafka_port
+    is_second = wanted.source or (has_ports and has_nodes_here())
+    is_in_project = load_streaming_config().bootstrap is not None
+    return project_directory() if is_in_project and not is_second else Path.cwd()
+
+
 def bring_up(wanted: ClusterOptions, timeout_ms: int) -> list[LocalNode]:
     """Start the nodes of this directory with all that is wanted."""
     if wanted.http_port is not None:
         wanted = wanted._replace(http=True)
-    # Other data or other ports in a subdirectory ask for a second cluster.
-    is_second = wanted.source or (wanted.base_port and has_nodes_here())
-    directory = Path.cwd() if is_second else project_directory()
+    directory = directory_to_start(wanted)
     wanted = wanted._replace(source=wanted.source or from_directory.project_data(directory))
     with interruptible():
         is_new = not has_node_files(directory)

@@ -16,6 +16,7 @@ from aegis_cluster.cli.connection import Output, prints_result, timeout_option
 from aegis_cluster.cli.migration import commands as migration
 from aegis_cluster.cli.nodes.cluster_commands import (
     bring_up,
+    directory_to_start,
     http_lines,
     http_options,
     http_urls,
@@ -102,12 +103,12 @@ def up(
       aegis kafka up --no-create-topics --partitions 12
       aegis kafka up --port 9192     (a second broker, in another directory)
     """
-    ran_before = _all_run()
     wanted = ClusterOptions(
         nodes, kafka=True, kafka_port=port, http=http or ui, http_port=http_port
     )
     wanted = wanted._replace(kafka_create_topics=create_topics, kafka_partitions=partitions)
     wanted = wanted._replace(http_ui=ui or None, source=source, remote_storage=remote_storage)
+    ran_before = _all_run(directory_to_start(wanted))
     running = bring_up(wanted, timeout_ms)
     addresses = ",".join(map(str, _served_at(running)))
     already = " already" if ran_before else ""
@@ -174,10 +175,10 @@ def _served_at(nodes: list[LocalNode]) -> list[HostPort]:
     return [address for address in addresses if address is not None]
 
 
-def _all_run() -> bool:
+def _all_run(directory: Path) -> bool:
     """Whether every node of this directory runs as a broker."""
     try:
-        nodes = load_nodes(project_directory())
+        nodes = load_nodes(directory)
     except ConfigError:
         return False
     return all(node.config.kafka and running_process(node.config.data) for node in nodes)

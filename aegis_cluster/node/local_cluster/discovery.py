@@ -9,6 +9,7 @@ a node of this directory must run, which holds the lock on its data.
 from __future__ import annotations
 
 import socket
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.config import is_loopback
@@ -20,8 +21,6 @@ from aegis_cluster.node.directory.run_file import running_process
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of, load_nodes
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from aegis_cluster.node.local_cluster.node_files import LocalNode
     from aegis_cluster.node_config import NodeConfig
 
@@ -45,7 +44,11 @@ def cluster_here(directory: Path) -> LocalAddresses:
     nodes = load_nodes(directory)
     ids = [cluster_id_in(node.config.data) for node in nodes]
     if _is_stopped(nodes):
-        raise Unavailable("The cluster of this directory is stopped; `aegis cluster up` starts it.")
+        where = "this directory" if directory == Path.cwd() else directory
+        there = "" if directory == Path.cwd() else " there"
+        raise Unavailable(
+            f"The cluster of {where} is stopped; `aegis cluster up`{there} starts it."
+        )
     return LocalAddresses(bootstrap_of(nodes), next(filter(None, ids), ""))
 
 
