@@ -221,6 +221,8 @@ async def problems_of(stage, duration, target, required):
     values, parameters = stage.values | required, inspect.signature(call).parameters.values()
     needed = (p.name for p in parameters if p.default is p.empty and p.kind != p.VAR_KEYWORD)
     others = {n: values[n] for n in needed if n in values} | WITH.get(str(duration), {})
+    if call is stream.StreamProcessor:  # its first two arguments are optional only one at a time
+        others["application_id"] = "x"
     length = 0.01 if duration.name == "timeout" else 30
     problems = []
     for form in ("soon", length, f"{length}s", timedelta(seconds=length, microseconds=123)):
