@@ -1,4 +1,4 @@
-"""An engine works without either of the libraries that have no wheel for some systems."""
+"""An engine works without aiokafka, which has no wheel for some systems."""
 
 import subprocess
 import sys
@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 PROGRAM = """
 import sys
-sys.modules[sys.argv[2]] = None
+sys.modules["aiokafka"] = None
 from aegis_cluster.sync import StreamingEngine
 
 with StreamingEngine.open(sys.argv[1]) as engine:
@@ -21,12 +21,11 @@ with StreamingEngine.open(sys.argv[1]) as engine:
 """
 
 
-@pytest.mark.parametrize("missing", ["aiokafka", "google_crc32c"])
-def test_it_reads_and_writes_the_same_data(tmp_path, missing):
+def test_it_reads_and_writes_the_same_data(tmp_path):
     with sync.StreamingEngine.open(tmp_path) as engine:
         engine.create_topic("t")
         engine.publish("t", {"n": 1})
-    subprocess.run([sys.executable, "-c", PROGRAM, tmp_path, missing], env=ENVIRONMENT, check=True)
+    subprocess.run([sys.executable, "-c", PROGRAM, tmp_path], env=ENVIRONMENT, check=True)
     with sync.StreamingEngine.open(tmp_path) as engine:
         last = engine.history("t", 9)[1]
         assert (last.payload, last.key, dict(last.headers)) == ({"n": 2}, "k", {"h": "v"})

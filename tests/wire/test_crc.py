@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import runpy
 import sys
 
 import pytest
 
 from aegis_cluster.errors import ConfigError
+from aegis_cluster.wire import crc
 from aegis_cluster.wire.crc import crc32c, crc32c_extend
-from aegis_cluster.wire.crc_library import compiled_functions
 
 
 @pytest.mark.parametrize(
-    ("data", "crc"),
+    ("data", "expected"),
     [
         (b"", 0),
         (bytes(32), 0x8A9136AA),
@@ -22,20 +23,19 @@ from aegis_cluster.wire.crc_library import compiled_functions
         (b"123456789", 0xE3069283),
     ],
 )
-def test_crc32c_matches_the_published_vectors(data: bytes, crc: int) -> None:
-    assert crc32c(data) == crc
+def test_crc32c_matches_the_published_vectors(data: bytes, expected: int) -> None:
+    assert crc32c(data) == expected
 
 
 def test_an_extended_crc_equals_that_of_the_joined_bytes() -> None:
     assert crc32c_extend(crc32c(b"1234"), b"56789") == crc32c(b"123456789")
 
 
-def test_the_checksum_of_aiokafka_is_the_same_and_without_any_there_is_advice(monkeypatch):
-    monkeypatch.setitem(sys.modules, "google_crc32c", None)
-    value, extend = compiled_functions()
-    data = bytes(range(200, 240))
-    for cut in range(len(data) + 1):
-        assert extend(value(data[:cut]), data[cut:]) == crc32c(data)
-    monkeypatch.setitem(sys.modules, "aiokafka.record._crecords", None)
+def test_a_part_of_a_buffer_needs_no_copy() -> None:
+    assert crc32c(memoryview(bytearray(b"0123456789"))[1:]) == crc32c(b"123456789")
+
+
+def test_a_library_without_its_compiled_part_is_refused_with_advice(monkeypatch):
+    monkeypatch.setitem(sys.modules, "google_crc32c.cext", None)
     with pytest.raises(ConfigError, match="C compiler"):
-        compiled_functions()
+        runpy.run_path(crc.__file__)
