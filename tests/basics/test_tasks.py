@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -132,3 +133,28 @@ def test_an_alarm_rings_once_at_the_earliest_deadline_unless_it_is_cancelled():
         assert [at - start for at in rung] == pytest.approx([1, 5], abs=0.01)
 
     run_simulated(main())
+
+
+@pytest.mark.parametrize("owner", ["Tasks", "background_tasks"])
+def test_a_task_ends_although_its_failed_cleanup_has_replaced_the_cancellation(owner):
+    cleanups = [fail, lambda: asyncio.sleep(1)]
+
+    async def retry():
+        while True:
+            with suppress(ValueError):
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    await cleanups.pop(0)()
+
+    async def main():
+        if owner == "Tasks":
+            (tasks := Tasks()).start(retry())
+            await asyncio.sleep(1)
+            await tasks.close()
+        else:
+            async with background_tasks(retry()):
+                await asyncio.sleep(1)
+
+    run_simulated(main())
+    assert not cleanups

@@ -9,7 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable, Iterable
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Hashable,
+    Iterable,
+    Sequence,
+)
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -21,6 +29,8 @@ T = TypeVar("T")
 Item = TypeVar("Item")
 
 AT_ONCE: Final = 64
+CANCEL_AGAIN_S = 60.0
+"""Longer than the cleanup of a cancelled task, whose requests have timeouts."""
 
 
 class Tasks:
@@ -102,9 +112,25 @@ class Tasks:
     async def close(self) -> None:
         """Cancel the tasks and wait for their end, also for those that they start meanwhile."""
         while tasks := self._others():
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await _cancel_and_wait(tasks)
+
+
+async def _cancel_and_wait(tasks: Sequence[asyncio.Task[Any]]) -> None:
+    """End some tasks. A cleanup that fails replaces the cancellation with its own error, which a
+    retry loop may then catch, so a task that keeps running is cancelled again."""
+    timer: asyncio.TimerHandle | None = None
+
+    def cancel() -> None:
+        nonlocal timer
+        if running := [task for task in tasks if task.cancel()]:
+            timer = running[0].get_loop().call_later(CANCEL_AGAIN_S, cancel)
+
+    cancel()
+    try:
+        await asyncio.gather(*tasks, return_exceptions=True)
+    finally:
+        if timer is not None:
+            timer.cancel()
 
 
 def report_failure_of(
@@ -132,9 +158,7 @@ async def background_tasks(
     try:
         yield tasks
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await _cancel_and_wait(tasks)
 
 
 async def map_concurrently(

@@ -31,7 +31,13 @@ from aegis_cluster.cdc.verify.requests import (
     Unanswered,
 )
 from aegis_cluster.client.message import now_ms
-from aegis_cluster.errors import ProcessingFailed, RequestTimeout, SourceError, SourceUnavailable
+from aegis_cluster.errors import (
+    AegisError,
+    ProcessingFailed,
+    RequestTimeout,
+    SourceError,
+    SourceUnavailable,
+)
 from aegis_cluster.host.loop_thread import in_thread_to_end
 from aegis_cluster.stream.freshness import Freshness, MaterializedView
 from aegis_cluster.stream.views.dialects.source_query import session_class
@@ -259,8 +265,13 @@ class ViewVerification:
                 if target is not None:
                     await target.call("begin", ())
                 is_changed = await stored.catch_up()
-            finally:
-                report = HoldReport(*await link.request(EndHold(hold)))
+            except BaseException:
+                # Its failure must not replace a cancellation. A hold also expires by itself.
+                with suppress(AegisError, Unanswered, TimeoutError):
+                    async with asyncio.timeout(HOLD_S):
+                        await link.request(EndHold(hold))
+                raise
+            report = HoldReport(*await link.request(EndHold(hold)))
             if (
                 fresh is None
                 or (is_changed and target)

@@ -118,7 +118,9 @@ def test_a_running_view_is_emptied_by_a_new_mask(column, new_database, tmp_path)
                 worker = await app.start(engine)
                 await shown.wait(timeout=WAIT_MAX_S)
             async with worker, CDCEngine(engine, source_at(source, name="shop"), tables=SETTINGS):
-                run(source, "INSERT INTO users VALUES (2, 'Bob', 'SECRET 3')")
+                await asyncio.to_thread(
+                    run, source, "INSERT INTO users VALUES (2, 'Bob', 'SECRET 3')"
+                )
                 with pytest.raises(ProcessingFailed, match="hides the column mail"):
                     await shown.wait(timeout=WAIT_MAX_S)
                 await until(lambda: not answer_of(into, "SELECT * FROM v")[0])

@@ -14,6 +14,7 @@ from random import Random
 import pytest
 
 from aegis_cluster import StreamingEngine
+from aegis_cluster.basics.concurrency import tasks
 from aegis_cluster.cdc import CDCEngine
 from aegis_cluster.cdc.configuration import source_at
 from aegis_cluster.cdc.verify.holds import Holds
@@ -648,5 +649,30 @@ def test_a_list_without_an_order_is_verified_by_its_items(new_database, kind, tm
             assert not await views.is_computed("names")
             fewer = f"SELECT {listing}(name) AS names FROM tags WHERE id > 1"
             assert (await views.verify("names", fewer)).verdict == "differs"
+
+    asyncio.run(work())
+
+
+def test_a_worker_stops_while_it_verifies_a_view_whose_connector_has_stopped(
+    shop, tmp_path, monkeypatch
+):
+    is_holding = asyncio.Event()
+
+    async def advance(*_):
+        is_holding.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(Holds, "advance", advance)
+    monkeypatch.setattr(tasks, "CANCEL_AGAIN_S", 10 * WAIT_MAX_S)
+    app = StreamProcessor("app")
+    app.sql("SELECT id, total FROM orders", name="v", feed="shop", source=shop)
+
+    async def work():
+        async with StreamingEngine.open(tmp_path / "data") as engine, asyncio.timeout(WAIT_MAX_S):
+            async with CDCEngine(engine, source_at(shop, name="shop")):
+                worker = await app.start(engine)
+                await is_holding.wait()
+            await worker.stop()
+            assert (await worker.healthy()).reason == "app has stopped."
 
     asyncio.run(work())
