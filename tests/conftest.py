@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import importlib
 import logging
 import shutil
 import signal
+import sys
 from typing import TYPE_CHECKING
 
 import pytest
@@ -53,6 +55,18 @@ def _nothing_stays_open() -> Iterator[None]:
     yield
     gc.collect()
     gc.unfreeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _no_program_stays_imported(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Forget the modules that a file's tests have written, since other files use the same names."""
+    yield
+    temporary = str(tmp_path_factory.getbasetemp())
+    sys.path[:] = [folder for folder in sys.path if not folder.startswith(temporary)]
+    for name, module in list(sys.modules.items()):
+        if str(getattr(module, "__dict__", {}).get("__file__")).startswith(temporary):
+            del sys.modules[name]
+    importlib.invalidate_caches()
 
 
 @pytest.fixture
