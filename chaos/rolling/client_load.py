@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster import Offset, StreamingEngine, SubscribeConfig, TopicConfig
 from aegis_cluster.errors import AegisError, SubscriptionNotFound
 from aegis_cluster.event import EventStore
+from aegis_cluster.stream.deployments.application import Application
 from chaos.processes.banking import account_topics
 from chaos.processes.clients import ClientProcess
 from chaos.processes.ending import SETTLE_S, Ending
@@ -60,6 +61,7 @@ class Stage:
                 self._recorder.note("topic", partitions=PARTITIONS)
                 for client in self._clients:
                     client.start()
+                    asyncio.run(self._wait_for_processor())
                 self._ending.wait("writes are not acknowledged", ClientProcess.is_writing, READY_S)
                 self.notify("clients write")
                 yield
@@ -103,6 +105,16 @@ class Stage:
         async with StreamingEngine.connect(self._cluster.bootstrap) as engine:
             for name, partitions in {TOPIC: PARTITIONS, COUNTS: 1, **account_topics()}.items():
                 await engine.create_topic(name, TopicConfig(partitions=partitions), exist_ok=True)
+
+    async def _wait_for_processor(self) -> None:
+        """An upgrade finds its applications running. Of two releases that deploy a new processor at
+        the same moment, one would be told that the other has replaced it."""
+        async with (
+            StreamingEngine.connect(self._cluster.bootstrap) as engine,
+            asyncio.timeout(READY_S),
+        ):
+            while not await Application(engine, COUNTER).workers():  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
 
     # ---- the end
 
