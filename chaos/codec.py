@@ -30,7 +30,6 @@ from aegis_cluster.wire.layout import APPEND_TIME_BIT, BATCH_HEADER_BYTES, Batch
 from aegis_cluster.wire.partitioner import PARTITIONERS
 from aegis_cluster.wire.payload import EncodedPayload, decode_key, decode_payload
 from aegis_cluster.wire.records import IS_JSON, IS_TEXT, Decoders, KeyPlace, RecordColumns
-from chaos import codec_requests
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -188,7 +187,6 @@ def encoded(codec: Any, rows: list[Row], message: list[Any], size: int) -> list[
 def misuse(codec: Any, rng: random.Random) -> None:
     """Call everything with wrong types. Any exception is right."""
     writer = codec.RecordWriter()
-    frames = codec.UsualFrames(lambda *fields: fields, 1, 1)
     header = BatchHeader(*rng.choices((*_EXTREMES, 1, 2), k=13))
     lists: Any = [[some_object(rng), some_object(rng)] for _ in range(5)]
     columns = RecordColumns(*lists)
@@ -220,12 +218,6 @@ def misuse(codec: Any, rng: random.Random) -> None:
         (codec.validate, header, b""),
         (codec.read_arrow, [(header, some_object(rng))]),
         (codec.are_shallow, [b"["]),
-        (codec.split_usual_zmtp, b"\0\1x", 9),
-        (codec.join_usual_zmtp, [b"", rng.choice((b"", memoryview(b"part").cast("I")))]),
-        (codec.decode_usual_message, max, [b"\x94\0\0\0\0", some_object(rng)]),
-        (frames.decode_header, bytes(200), rng.choice(_EXTREMES)),
-        (frames.check, 1, bytes(200), rng.choice(_EXTREMES), b""),
-        (frames.encode, 1, 1, 1, 1, bytes(8), bytes(rng.choice(_SIZES)), 0, b""),
         (messages, rng.choice((ReceivedMessage, int)), None, columns, 0, DECODERS),
     ]
     for function, *arguments in calls:
@@ -287,7 +279,6 @@ def fuzz(path: Path, first_seed: int, minutes: float) -> None:
     for seed in itertools.count(first_seed):
         path.with_name("seed").write_text(str(seed))  # a sanitizer ends the process at once
         counts += run_case(codec, seed, 2, 100)
-        codec_requests.run_case(codec, random.Random(seed))
         if time.monotonic() > until:
             break
     print(

@@ -28,7 +28,6 @@ from aegis_cluster.network.dialer import CONNECTED, LOST
 from aegis_cluster.network.link_limits import HANDSHAKE_MS, HEARTBEAT_MS, PART_BYTES_MAX, STALL_MS
 from aegis_cluster.network.zmtp import DEALER, PING, ROUTER, Zmtp, encode
 from aegis_cluster.security.handshakes import FAILED_NO_DETAIL, FAILED_PROTOCOL, UNREACHABLE
-from aegis_cluster.wire.codec import codec
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import WireBuffer
@@ -231,8 +230,6 @@ class PlainConnection:
         """Send a message. Returns False if there is no connection, or if too much waits."""
         if not self.is_up or len(self._queue) >= QUEUE_FRAMES_MAX:
             return False
-        if (joined := codec.join_usual_zmtp(message)) is not None:
-            return self._write([joined], len(joined))
         frames, size = encode(message)
         return self._write([b"".join(frames)] if size < JOINED_BYTES else frames, size)
 

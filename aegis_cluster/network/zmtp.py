@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.limits import KIB, READ_AHEAD_BYTES_MAX
 from aegis_cluster.network.large_buffers import LARGE_BUFFERS
-from aegis_cluster.wire.codec import codec
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.protocol import WireBuffer
@@ -141,10 +140,6 @@ class Zmtp:
         """Take the next bytes, and return the messages that are whole now."""
         if self.failure is not None:
             return []
-        if self.is_ready and not (self.held or self.missing):
-            usual = codec.split_usual_zmtp(data, self._part_bytes_max)
-            if usual is not None:
-                return usual
         messages: list[list[WireBuffer]] = []
         if self.missing:
             data = self._fill(data, messages)

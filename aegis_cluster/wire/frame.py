@@ -31,7 +31,6 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster import limits, versions
 from aegis_cluster.basics.values import Value
 from aegis_cluster.errors import CorruptRecord, InvariantBroken, invariant
-from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.crc import crc32c
 from aegis_cluster.wire.layout import BATCH_HEADER_BYTES, BATCH_UNCOVERED_BYTES, Bytes
 
@@ -113,9 +112,6 @@ class Framed(Value):
     data: bytes
 
 
-_USUAL: Final = codec.UsualFrames(FrameHeader, DATA, FRAME_VERSION)
-
-
 def encode_frame(
     *,
     log_id: LogId,
@@ -147,11 +143,6 @@ def encode_data_frame(
     annotation: bytes = b"",
 ) -> Framed:
     """Set the offset and epoch of a checked client batch and build its frame, with one copy."""
-    usual = _USUAL.encode(
-        log_id, index, term, time_ms, previous_chain, batch, base_offset, annotation
-    )
-    if usual is not None:
-        return Framed(*usual)
     _, length, _, magic_and_crc = _STAMP.unpack_from(batch)
     head = _STAMP.pack(base_offset, length, term, magic_and_crc)
     header, start = _encode_header(
@@ -232,8 +223,6 @@ def _link(previous_chain: bytes, crc: int, batch_crc: bytes) -> bytes:
 
 def decode_header(buffer: Bytes, position: int = 0) -> FrameHeader:
     """Read the header and check the range of its fields, but not the CRC."""
-    if (usual := _USUAL.decode_header(buffer, position)) is not None:
-        return usual
     try:
         size, crc, version, kind_number, annotation_size, flags, term, index, time_ms, chain = (
             _HEADER.unpack_from(buffer, position)
@@ -280,8 +269,6 @@ def check_frame(
 
     Raises `CorruptRecord`.
     """
-    if (usual := _USUAL.check(log_id, buffer, position, previous_chain)) is not None:
-        return usual
     header = decode_header(buffer, position)
     start = position + FRAME_HEADER_BYTES
     end = position + header.size

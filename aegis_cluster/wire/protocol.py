@@ -22,7 +22,6 @@ import msgspec
 from aegis_cluster import limits, versions
 from aegis_cluster.basics.values import Value
 from aegis_cluster.errors import PeerViolation, UnsupportedVersion, invariant
-from aegis_cluster.wire.codec import codec
 
 T = TypeVar("T")
 
@@ -315,16 +314,12 @@ def encode_probe() -> list[WireBuffer]:
 
 def decode_request(message: Sequence[WireBuffer]) -> Request:
     """Decode a request. Raises `PeerViolation`."""
-    if (usual := codec.decode_usual_message(Request, message)) is not None:
-        return usual
     fields = _decode_message(message, REQUEST_CONTROL_BYTES_MAX)
     return Request(fields[0], fields[1], fields[2], fields[3], fields[4:], list(message[1:]))
 
 
 def decode_reply(message: Sequence[WireBuffer]) -> Reply:
     """Decode a reply. Raises `PeerViolation`."""
-    if (usual := codec.decode_usual_message(Reply, message)) is not None:
-        return usual
     fields = _decode_message(message, limits.REPLY_FIELDS_BYTES_MAX)
     return Reply(fields[0], fields[1], fields[2], fields[3], fields[4:], list(message[1:]))
 

@@ -3,8 +3,6 @@
 import asyncio
 import threading
 
-import pytest
-
 from aegis_cluster import ProducerConfig
 from aegis_cluster.broker.subscriptions.live import LiveSubscription
 from aegis_cluster.client.publish import compressor
@@ -71,28 +69,3 @@ def test_a_batch_is_sent_although_its_thread_has_failed(engine_run, topic, monke
     monkeypatch.setattr(batch.BatchBuilder, "compression", lambda _: fail)
     engine_run(lambda engine: write_and_read(engine, topic))
     assert failed.is_set()
-
-
-def test_a_step_of_async_for_behaves_as_a_coroutine(engine_run, topic):
-    async def main(engine):
-        await engine.create_topic(topic, partitions=1)
-        await engine.publish_many(topic, list(range(7)))
-        async with engine.subscribe(topic, group="g", start="earliest") as subscriber:
-            steps = aiter(subscriber)
-            assert [(await anext(steps)).payload for _ in range(3)] == [0, 1, 2]
-            anext(steps).close()  # it has not begun, so it takes nothing
-            step = anext(steps)
-            assert (await step).payload == 3
-            with pytest.raises(RuntimeError, match="reuse"):
-                await step
-            with pytest.raises(StopIteration) as stop:
-                anext(steps).send(None)
-            assert stop.value.value.payload == 4
-            assert (await asyncio.create_task(anext(steps))).payload == 5
-            assert (await anext(steps, None)).payload == 6
-            with pytest.raises(TimeoutError):
-                await asyncio.wait_for(anext(steps), 0.1)
-            await engine.publish(topic, 7)
-            assert (await anext(steps)).payload == 7
-
-    engine_run(main)

@@ -46,7 +46,6 @@ from aegis_cluster.client.user_functions import call, discard_result
 from aegis_cluster.errors import AegisError, MemberFenced, Misuse
 from aegis_cluster.ids import TopicPartition
 from aegis_cluster.security.acl.model import Operation
-from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
 if TYPE_CHECKING:
@@ -692,15 +691,6 @@ class Steps(AsyncLoopIterator):
         message = await self._consumer.next_message(self._source)
         self._may_run = self._consumer.has_runs
         return message
-
-
-class CompiledSteps(codec.AsyncSteps, Steps):
-    """An iterator that needs no coroutine for the messages of a run."""
-
-    next_slowly = Steps.__anext__
-
-
-FASTEST_STEPS: Final = CompiledSteps if codec.SPEEDS_UP_STEPS else Steps
 
 
 def begin_transaction(session: Session) -> None:

@@ -20,7 +20,7 @@ from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.delivery import AsyncItemIterator
 from aegis_cluster.client.fixed_arguments import copies_args
 from aegis_cluster.client.health import Health
-from aegis_cluster.client.read.consumer import FASTEST_STEPS, OnPartitions, TopicConsumer
+from aegis_cluster.client.read.consumer import OnPartitions, Steps, TopicConsumer
 from aegis_cluster.client.read.message_batch import (
     MessageBatch as MessageBatch,  # noqa: TC001 - programs import it from here
 )
@@ -129,7 +129,7 @@ class Subscriber(Generic[ModelT]):
     # ---- messages
 
     def __aiter__(self) -> AsyncIterator[ReceivedMessage[ModelT]]:
-        return FASTEST_STEPS(self.consumer, self, python_internals.calling_frame())
+        return Steps(self.consumer, self, python_internals.calling_frame())
 
     async def __anext__(self) -> ReceivedMessage[ModelT]:
         """Wait for the next message. Raises `OffsetOutOfRange` and `TopicNotFound`. A message
