@@ -41,8 +41,8 @@ if TYPE_CHECKING:
     from aegis_cluster.client.message import PartitionOffsets as PartitionOffsets
     from aegis_cluster.client.message import Receipt as Receipt
     from aegis_cluster.client.message import ReceivedMessage as ReceivedMessage
-    from aegis_cluster.client.publish.delayed import WaitingCount as WaitingCount
-    from aegis_cluster.client.publish.delayed import WaitingMessage as WaitingMessage
+    from aegis_cluster.client.publish.delayed import DelayedCount as DelayedCount
+    from aegis_cluster.client.publish.delayed import DelayedMessage as DelayedMessage
     from aegis_cluster.client.publish.pending import Pending as Pending
     from aegis_cluster.client.publish.producer import Producer as Producer
     from aegis_cluster.client.publish.producer import ProducerConfig as ProducerConfig
@@ -137,7 +137,7 @@ _names, _find = lazy_imports(
         "client.health": "Health",
         "client.message": "BatchReceipt KafkaHeaders Message Offset PartitionOffsets Receipt"
         " ReceivedMessage",
-        "client.publish.delayed": "WaitingCount WaitingMessage",
+        "client.publish.delayed": "DelayedCount DelayedMessage",
         "client.publish.pending": "Pending",
         "client.publish.producer": "Producer ProducerConfig",
         "client.publish.transaction": "Transaction TransactionOutcome",

@@ -133,7 +133,7 @@ class Later(Workload):
             self.report_violation(
                 f"messages {sorted(unwanted)} came, though cancelled, aborted or refused"
             )
-        waiting = await patiently(partial(engine.list_waiting, TOPIC))
+        waiting = await patiently(partial(engine.list_delayed, TOPIC))
         if [message.id for message in waiting] != [self._distant.id]:
             self.report_violation(
                 f"one message should wait for next year, but these never came: {waiting}"
@@ -141,7 +141,7 @@ class Later(Workload):
         self.counts["later"] = len(self._arrived)
 
     async def _is_drained(self, engine: StreamingEngine) -> bool:
-        counts = await patiently(engine.count_waiting)
+        counts = await patiently(engine.count_delayed)
         ends = (await patiently(partial(engine.offsets, TOPIC))).values()
         is_read = len(self._arrived) == sum(offsets.high_watermark for offsets in ends)
         is_all = is_read and self._promised <= self._arrived.keys()

@@ -338,7 +338,7 @@ class OperatedTasks(Tasks):
                 story.cancelled_us = story.cancelled_us or returned_us
 
     async def _cancel_delayed(self, engine: StreamingEngine) -> None:
-        for waiting in await engine.list_waiting(TOPIC, 1, timeout=3):
+        for waiting in await engine.list_delayed(TOPIC, 1, timeout=3):
             self._cancelled_keys.add(waiting.message.key)
             await engine.cancel(waiting.id, timeout=3)
 

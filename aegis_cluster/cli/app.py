@@ -142,12 +142,12 @@ SECTIONS: Final = {
         "task": ("consumers.task_commands:task", "Enqueue, list, inspect, cancel and retry tasks."),
         "schedule": (
             "consumers.schedule_commands:schedule",
-            "List and delete the schedules of periodic jobs.",
+            "List and remove the schedules of periodic jobs.",
         ),
-        "later": ("topics.delayed_commands:later", "List and cancel delayed messages."),
+        "delayed": ("topics.delayed_commands:delayed", "List and cancel delayed messages."),
     },
     "Streams and databases": {
-        "stream": ("stream_commands:stream", "Run, check, reset and delete stream processors."),
+        "stream": ("stream_commands:stream", "Run, check, reset and remove stream processors."),
         "view": ("view_commands:view", "Keep materialized views of a database up to date."),
         "cdc": ("cdc_commands:cdc", "Capture the changes of databases into feeds."),
         "event": ("event_commands:event", "Append and load events, and build tables from them."),

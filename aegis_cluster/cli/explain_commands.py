@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from aegis_cluster.cli.connection import Output, cluster_command, duration, status_now
+from aegis_cluster.errors import SubscriptionNotFound
 from aegis_cluster.monitoring import lookup
 from aegis_cluster.monitoring.explain import gather
 from aegis_cluster.monitoring.model import KINDS
@@ -66,15 +67,19 @@ async def partition(name: str) -> Output:
 @click.argument("name")
 @watch_option
 @cluster_command("10s")
-async def subscription(engine: StreamingEngine, name: str, watch_ms: int) -> Output:
+async def queue(engine: StreamingEngine, name: str, watch_ms: int) -> Output:
     """Explain whether the queue NAME, or TOPIC/NAME, delivers messages.
 
     \b
     Example:
-      aegis explain subscription orders/billing
+      aegis explain queue orders/billing
     """
     explaining = gather.subscription(engine, status_now, name, watch_ms / 1000)
-    return _output(await lookup.with_monitoring_state(explaining, lookup.take(engine, name)))
+    try:
+        found = await lookup.with_monitoring_state(explaining, lookup.take(engine, name))
+    except SubscriptionNotFound:  # the monitoring also knows a queue by its topic
+        found = await lookup.explain(engine, name, "queue", watch_ms / 1000)
+    return _output(found | {"kind": "queue"})
 
 
 @explain.command()

@@ -1,4 +1,4 @@
-"""`aegis stream run | describe | plan | skip | replay | reset | delete | remove`."""
+"""`aegis stream run | describe | skip | replay | reset | remove`."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     from aegis_cluster import Offset, StreamingEngine
     from aegis_cluster.stream import StreamProcessor
 
-WORKERS_MAX: Final = 64
+PROCESSES_MAX: Final = 64
 
 
 @click.group()
 def stream() -> None:
-    """Run, check, reset and delete stream processors."""
+    """Run, check, reset and remove stream processors."""
 
 
 def _load(
@@ -41,8 +41,8 @@ def _load(
 @stream.command(cls=LongRunningCommand)
 @click.argument("target", metavar="MODULE:PROCESSOR")
 @click.option(
-    "--workers",
-    type=click.IntRange(1, WORKERS_MAX),
+    "--processes",
+    type=click.IntRange(1, PROCESSES_MAX),
     default=1,
     help="The number of processes that share the work.",
 )
@@ -57,15 +57,15 @@ def _load(
     help="With --until-end: the input is complete, so close all windows and fire all timers.",
 )
 @long_running
-def run(*, target: str, workers: int, until_end: bool, close_windows: bool) -> LaunchSpec:
+def run(*, target: str, processes: int, until_end: bool, close_windows: bool) -> LaunchSpec:
     """Run a processor until Ctrl-C or SIGTERM.
 
-    PROCESSOR is a variable of MODULE: a StreamProcessor (created with None as its engine), or a
-    function that takes the engine and returns one. The current directory is searched first.
+    PROCESSOR is a variable of MODULE: a StreamProcessor, or a function that takes the engine and
+    returns one. The current directory is searched first.
 
     \b
-    Example, with `processor = StreamProcessor(None, "metrics")` in metrics.py:
-      aegis stream run metrics:processor --workers 2
+    Example, with `processor = StreamProcessor("metrics")` in metrics.py:
+      aegis stream run metrics:processor --processes 2
     """
     from aegis_cluster.cli.programs.processor import ProcessorProgram
 
@@ -74,7 +74,7 @@ def run(*, target: str, workers: int, until_end: bool, close_windows: bool) -> L
     program = ProcessorProgram(
         target, processor_maker, until_end=until_end, closes_windows=close_windows
     )
-    return LaunchSpec(program, workers)
+    return LaunchSpec(program, processes)
 
 
 @stream.command()
@@ -188,9 +188,6 @@ async def _recompute(
         raise
 
 
-_dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what would be done.")
-
-
 @stream.command()
 @click.argument("app")
 @click.option("--to", default="earliest", callback=parse_start, metavar="POSITION", help=START_HELP)
@@ -204,7 +201,7 @@ _dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what w
     is_flag=True,
     help="Let the next start replace rows of tables that it cannot compute again.",
 )
-@_dry_run_option
+@click.option("--dry-run", is_flag=True, help="Only show what would be done.")
 @yes_option
 @cluster_command()
 async def reset(
@@ -245,39 +242,6 @@ async def reset(
     positions = [{**p._asdict(), "offset": at} for p, at in done.positions.items()]
     value = {"application_id": app, "dry_run": dry_run, "topics": done.topics}
     return value | {"positions": positions, "losses": done.losses}, lines
-
-
-@stream.command()
-@click.argument("app")
-@_dry_run_option
-@yes_option
-@cluster_command()
-async def delete(engine: StreamingEngine, app: str, dry_run: bool, yes: bool) -> Output:
-    """Delete the offsets, state and internal topics of the stopped application APP.
-
-    APP is its application_id. Its sources, sinks and dead letters stay. If the command is
-    interrupted, run it again. `aegis stream remove` also cleans up its databases and state files.
-
-    \b
-    Example:
-      aegis stream delete metrics --yes
-    """
-    from aegis_cluster.stream import delete_application
-    from aegis_cluster.stream.admin.reset import lost_state
-
-    losses = await lost_state(engine, app)
-    if not (yes or dry_run) and await delete_application(engine, app, dry_run=True):
-        confirm(" ".join([*losses, f"Delete the offsets and the state of {app}?"]))
-    topics = await delete_application(engine, app, dry_run=dry_run)
-    verb = "would delete" if dry_run else "deleted"
-    lines = [f"{verb} {what}" for what in (f"the offsets of {app}", *topics)]
-    lines += [f"Warning: {loss}" for loss in losses]
-    nothing = f"There is no stream processor {app!r}, so nothing is left to delete."
-    return {
-        "application_id": app,
-        "dry_run": dry_run,
-        "topics": topics,
-    }, lines if topics else nothing
 
 
 stream.add_command(remove_processor)

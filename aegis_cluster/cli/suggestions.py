@@ -11,7 +11,9 @@ import click
 _SAME: Final = (
     ("publish", "produce", "send", "pub", "put", "write", "load", "import"),
     ("consume", "read", "subscribe", "sub", "tail", "cat"),
-    ("queue", "queues", "subscriptions"),
+    ("queue", "queues", "subscription", "subscriptions"),
+    ("delayed", "later"),
+    ("dead", "parked", "failed"),
     ("txn", "transaction", "transactions"),
     ("up", "run", "start", "serve"),
     ("down", "stop"),
@@ -26,6 +28,7 @@ _SAME: Final = (
     ("--from", "--from-beginning", "--offset", "--since", "--start"),
     ("--bootstrap", "--bootstrap-server", "--brokers", "-b"),
     ("--replication-factor", "--replicas"),
+    ("--processes", "--workers"),
     ("--yes", "--force", "-y"),
     ("--help", "help"),
     ("--version", "version"),

@@ -14,11 +14,8 @@ import click
 from aegis_cluster.cli.cdc_verify import EXIT_CODES
 from aegis_cluster.cli.connection import (
     as_seconds,
-    bootstrap_option,
     cluster_command,
-    connect,
     json_option,
-    timeout_option,
 )
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say, write_json
@@ -86,13 +83,6 @@ def name_option(command: Callable[..., Any]) -> Callable[..., Any]:
     )(command)
 
 
-replace_option = click.option(
-    "--replace",
-    "replaces",
-    is_flag=True,
-    help="Put each table in the place of its --existing materialized view, once it is loaded and"
-    " verified. --into is then the source's database. `view remove` restores the views.",
-)
 state_dir_option = click.option(
     "--state-dir",
     type=UserPath(file_okay=False, path_type=Path),
@@ -103,53 +93,28 @@ state_dir_option = click.option(
 
 @click.command()
 @given_views
-@click.option(
-    "--into",
-    metavar="URL",
-    help="Also check the start of `view run` with this target against the cluster's state.",
-)
-@replace_option
 @name_option
 @json_option
-@bootstrap_option
-@timeout_option()
-def plan(
-    given: GivenViews,
-    into: str | None,
-    replaces: bool,
-    name: str | None,
-    as_json: bool,
-    bootstrap: str | None,
-    timeout_ms: int,
-) -> None:
+def plan(given: GivenViews, name: str | None, as_json: bool) -> None:
     """Say for each view whether it is incremental or computed by its source, and why.
 
-    It changes nothing, and needs a cluster only with --into. The exit code is 3 if a view is wrong,
-    or its start would be rejected.
+    It changes nothing, and needs no cluster. The exit code is 3 if a view is wrong. `aegis plan`
+    says what a start would do with the stored state.
 
     \b
     Example:
       aegis view plan views.sql --source sqlite:shop.db
     """
-    from aegis_cluster.cli.programs.views import ViewsProgram, feed_of, with_stored_dialects
+    from aegis_cluster.cli.programs.views import feed_of
     from aegis_cluster.stream import StreamProcessor
     from aegis_cluster.stream.tables.planner import with_repartitions
     from aegis_cluster.stream.tables.shapes import Shapes
     from aegis_cluster.stream.views.dialects.source_query import session_at
 
-    if replaces and into is None:
-        raise click.UsageError("--replace needs --into.")
     processor = StreamProcessor(None, "views")
     # A file can be planned even if its name cannot be that of a topic.
     feed = re.sub(r"[^\w.-]", "_", feed_of(given.application_id(name)), flags=re.ASCII)[:200]
     refusals = []
-
-    async def as_stored() -> GivenViews:
-        async with connect(bootstrap, timeout_ms / 1000) as engine:
-            return await with_stored_dialects(engine, given, given.application_id(name), "1m")
-
-    if into is not None and given.dialect is None:
-        given = asyncio.run(as_stored())
     for view in given.read():
         try:
             given.add(view, processor, feed, "1m")
@@ -165,13 +130,6 @@ def plan(
         ways = shapes.ways
         warnings = shapes.warnings
         refusals += dict.fromkeys(refusal.text for refusal in shapes.refusals)
-    if into is not None and not refusals:
-        from aegis_cluster.cli.plan.preview import preview_on_cluster
-
-        program = ViewsProgram(given, into, name, refresh="1m", replaces=replaces)
-        for part in preview_on_cluster([program], bootstrap, timeout_ms / 1000).plans:
-            refusals += part.refusals
-            warnings = [*dict.fromkeys([*warnings, *part.warnings, *part.losses])]
     if as_json:
         listed = [{"view": name, "way": way} for name, way in ways.items()]
         write_json({"views": listed, "refusals": refusals, "warnings": warnings})

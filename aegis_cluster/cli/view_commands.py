@@ -17,7 +17,6 @@ from aegis_cluster.cli.view_checks import (
     given_views,
     name_option,
     plan,
-    replace_option,
     state_dir_option,
     verify,
 )
@@ -52,7 +51,13 @@ view.add_command(reset_views)
     help="The database that gets a table for each view: sqlite:report.db or postgresql://…."
     "  [or AEGIS_VIEW_INTO]",
 )
-@replace_option
+@click.option(
+    "--replace",
+    "replaces",
+    is_flag=True,
+    help="Put each table in the place of its --existing materialized view, once it is loaded and"
+    " verified. --into is then the source's database. `view remove` restores the views.",
+)
 @name_option
 @click.option(
     "--refresh",

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Span, Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.message import BatchReceipt, PartitionOffsets, Receipt
-    from aegis_cluster.client.publish.delayed import WaitingCount, WaitingMessage
+    from aegis_cluster.client.publish.delayed import DelayedCount, DelayedMessage
     from aegis_cluster.client.publish.producer import Producer, ProducerConfig, ProducerKeywords
     from aegis_cluster.client.publish.transactional_ids import (
         TransactionDescription,
@@ -574,23 +574,23 @@ class EngineCalls:
 
         return await delayed.cancel(self.cluster, id, self.deadline(timeout))
 
-    async def count_waiting(self, *, timeout: Timeout = None) -> list[WaitingCount]:
+    async def count_delayed(self, *, timeout: Timeout = None) -> list[DelayedCount]:
         """The number of delayed messages, for each topic that has some, sorted by topic. Raises
         `RequestTimeout`."""
         from aegis_cluster.client.publish import delayed
 
         return (await delayed.count(self.cluster, self.deadline(timeout)))[0]
 
-    async def list_waiting(
+    async def list_delayed(
         self, topic: str, limit: int = 100, *, timeout: Timeout = None
-    ) -> list[WaitingMessage]:
+    ) -> list[DelayedMessage]:
         """The next delayed messages that will arrive in a topic. Raises `TopicNotFound`,
         `RequestTimeout`."""
         from aegis_cluster.client.publish import delayed
 
         topic = arguments.name(topic)
         limit = arguments.integer(limit, "limit", least=1)
-        return await delayed.list_waiting(self.cluster, topic, limit, self.deadline(timeout))
+        return await delayed.list_delayed(self.cluster, topic, limit, self.deadline(timeout))
 
     # ---- transactions
 

@@ -87,7 +87,7 @@ class Channel(Generic[PayloadT]):
     enqueue_many = _on_topic(EngineCalls.enqueue_many)
     list_tasks = _on_topic(EngineCalls.list_tasks)
     cancel_tasks = _on_topic(EngineCalls.cancel_tasks)
-    list_waiting = _on_topic(EngineCalls.list_waiting)
+    list_delayed = _on_topic(EngineCalls.list_delayed)
     find = _on_topic(EngineCalls.find)
     to_arrow = _on_topic(EngineCalls.to_arrow)
     offsets = _on_topic(EngineCalls.offsets)

@@ -35,7 +35,7 @@ _DETAILED: Final = {
     "group": "group",
     "processor": "group",
     "view": "group",
-    "queue": "subscription",
+    "queue": "queue",
 }
 EXPIRING: Final = "The node setting `group_retention` deletes unused groups by itself."
 _DOWN: Final = ("stuck", "failed", "stopped")
@@ -104,11 +104,11 @@ def forget_command(consumer: ConsumerSummary) -> str:
     # Outbox relays and writers of Debezium's format each have a consumer group.
     words = {
         "queue": ["queue", "delete", topic, name],
-        "schedule": ["schedule", "delete", topic, name],
+        "schedule": ["schedule", "remove", topic, name],
         "outbox": ["group", "delete", f"cdc-outbox/{consumer.name}"],
         "debezium": ["group", "delete", f"cdc-debezium/{consumer.name}"],
         "group": ["group", "delete", consumer.name],
-        **{kind: ["stream", "delete", consumer.name] for kind in ("processor", "view")},
+        **{kind: ["stream", "remove", consumer.name] for kind in ("processor", "view")},
     }
     forgetting = ["consumer", "forget", consumer.name, "--kind", consumer.kind]
     return shlex.join(["aegis", *words.get(consumer.kind, forgetting)])

@@ -205,10 +205,3 @@ async def forget(engine: StreamingEngine, name: str, kind: str | None) -> Consum
         if await control_topic.newest(engine, control_topic.STATUS, feed):
             await control_topic.store(engine, control_topic.STATUS, feed, None)
     return consumer
-
-
-async def forget_schedule(engine: StreamingEngine, topic: str, name: str) -> None:
-    """Remove the reports of a deleted schedule, which users who cannot read its store would see."""
-    with suppress(AegisError):
-        request = ForgetReports(ConsumerIdentity("schedule", topic, name))
-        await ask_coordinator(engine.cluster, request, engine.deadline(gather.ANSWER_S))

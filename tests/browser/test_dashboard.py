@@ -109,7 +109,7 @@ def test_a_materialized_view_has_its_query_its_rows_and_its_freshness(
         for text in ("FROM orders GROUP BY 1", "Records behind", MARKUP, "plain"):
             see(page, text)
         assert faults_of(page) == []
-    command = "stream", "delete", "notes", "--yes", "--bootstrap", cluster.bootstrap
+    command = "stream", "remove", "notes", "--yes", "--bootstrap", cluster.bootstrap
     subprocess.run([sys.executable, "-m", "aegis_cluster", *command], check=True)
 
 

@@ -38,7 +38,7 @@ HARMLESS = {
         "init", "txn abort", "keys *", "user *", "acl *", "quota *",
     ),
     "concerns the topics of a feature, which has its own workload": (
-        "queue *", "task *", "schedule *", "later *", "stream *", "view *", "cdc *", "event *",
+        "queue *", "task *", "schedule *", "delayed *", "stream *", "view *", "cdc *", "event *",
     ),
     "concerns only later writes": ("--compression", "--max-message-size"),
     "concerns tombstones, which tests/growth follows": ("--tombstone-retention",),

@@ -24,7 +24,7 @@ def engine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeEngine:
     engine = FakeEngine()
     for module in (connection, publish):
         monkeypatch.setattr(module, "connect", lambda *_: engine)
-    monkeypatch.setattr(delayed, "count_of", engine.count_waiting)
+    monkeypatch.setattr(delayed, "count_of", engine.count_delayed)
     monkeypatch.setattr(group_commands, "describe_all", engine.describe_groups)
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("AEGIS_BOOTSTRAP", raising=False)

@@ -77,7 +77,7 @@ class FakeEngine:
     def deadline(self, _timeout: None) -> float:
         return self.request_timeout
 
-    async def count_waiting(self, *_: object) -> int:
+    async def count_delayed(self, *_: object) -> int:
         return 0
 
     async def delete_topic(self, name: str) -> None:

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from aegis_cluster import ParkedMessage
-from aegis_cluster.cli.consumers.subscription_commands import _as_json, _show, print_parked
+from aegis_cluster.cli.consumers.replay_commands import print_failed
+from aegis_cluster.cli.consumers.subscription_commands import _as_json, _show
 from tests.monitoring.explain.test_subscriptions import FOUND
 
 if TYPE_CHECKING:
@@ -35,14 +36,14 @@ def test_each_parked_message_is_printed_before_the_next_is_requested(
             yield parked(offset)
             printed.append(capsys.readouterr().out)
 
-    asyncio.run(print_parked(found(), as_json=as_json))
+    asyncio.run(print_failed(found(), as_json=as_json))
     assert ["no file [/etc/x]\\u001b[1m" in text for text in printed] == [True, True]
     printed.append(capsys.readouterr().out)
     if as_json:
         assert [message["offset"] for message in json.loads("".join(printed))] == [7, 8]
     else:
         rows = "".join(printed).splitlines()
-        assert [line.split()[1] for line in rows if line[0] != " "] == ["offset", "7", "8"]
+        assert [line.split()[:2] for line in rows[::2]] == [["0/7", "parked"], ["0/8", "parked"]]
 
 
 def test_no_parked_messages_are_an_empty_json_list(capsys: pytest.CaptureFixture[str]) -> None:
@@ -50,7 +51,7 @@ def test_no_parked_messages_are_an_empty_json_list(capsys: pytest.CaptureFixture
         for message in list[ParkedMessage]():
             yield message
 
-    asyncio.run(print_parked(found(), as_json=True))
+    asyncio.run(print_failed(found(), as_json=True))
     assert capsys.readouterr().out == "[]\n"
 
 

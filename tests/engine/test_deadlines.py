@@ -213,7 +213,6 @@ ARGUMENTS: dict[str, list[str]] = {
     **{f"explain {kind}": ["g"] for kind in ("consumer", *KINDS)},
     "consumer forget": ["g"],
     "explain partition": ["t/0"],
-    "explain subscription": ["t/s"],
     "explain topic": ["t"],
     "explain txn": ["x"],
     "node add": ["--config", "node.toml"],
@@ -229,7 +228,6 @@ ARGUMENTS: dict[str, list[str]] = {
     "queue resume": ["t", "s"],
     "queue purge": ["t", "s", "--yes"],
     "queue dismiss": ["t", "s", "--yes"],
-    "queue parked": ["t", "s"],
     "queue replay": ["t", "s"],
     "queue reset": ["t", "s", "--to", "earliest"],
     "cdc run": ["feed.toml"],
@@ -241,7 +239,6 @@ ARGUMENTS: dict[str, list[str]] = {
     "view wait": ["v"],
     "stream replay": ["processor:processor"],
     "plan": ["processor:processor"],
-    "view plan": ["t.sql", "--source", "sqlite:shop.db", "--into", "sqlite:report.db"],
     "stream reset": ["app"],
     "stream remove": ["app"],
     "cdc remove": ["feed.toml"],
@@ -252,7 +249,6 @@ ARGUMENTS: dict[str, list[str]] = {
     "schedule remove": ["t", "s"],
     "stream skip": ["app", "t/0@1"],
     "group skip": ["g", "t/0@1"],
-    "stream delete": ["app"],
     "worker": ["jobs:jobs"],
     "task enqueue": ["t", "1"],
     "task list": ["t"],
@@ -263,7 +259,7 @@ ARGUMENTS: dict[str, list[str]] = {
     "task cancel": ["t:name"],
     "task retry": ["t:name"],
     "task dismiss": ["t:name", "--yes"],
-    "later cancel": ["t:1:1"],
+    "delayed cancel": ["t:1:1"],
     "txn abort": ["x"],
     "txn describe": ["x"],
     "consume": ["t", "--count", "1", "--from", "earliest"],
@@ -278,7 +274,6 @@ ARGUMENTS: dict[str, list[str]] = {
     "quota remove": ["--user", "ann"],
     "user add": ["ann"],
     "user remove": ["ann"],
-    "schedule delete": ["t", "s"],
     "queue update": ["t", "s", "--max-deliveries", "3"],
     "user show": ["ann"],
     "user token add": ["ann"],
@@ -324,7 +319,6 @@ def fails_with_a_sentence(
     (tmp_path / "input.txt").write_text("a line\n")
     (tmp_path / "feed.toml").write_text('[cdc]\nsource = "sqlite:shop.db"\n')
     (tmp_path / "views.sql").write_text("CREATE MATERIALIZED VIEW v AS SELECT * FROM users")
-    (tmp_path / "t.sql").write_text("CREATE MATERIALIZED VIEW v AS SELECT * FROM t")
     node = '[node]\nname = "new"\nbase_port = 7900\ndata = "new"\njoin = "127.0.0.1:7100"\n'
     (tmp_path / "node.toml").write_text(node)
     (tmp_path / "processor.py").write_text(PROCESSOR)

@@ -69,7 +69,7 @@ class Delayed(Compacted):
         self.ids.append((await self.engine.publish("large", VALUE, delay="1d", timeout=1)).id)
 
     async def check(self):
-        assert len(await self.engine.list_waiting(self.kept)) == 1
+        assert len(await self.engine.list_delayed(self.kept)) == 1
 
 
 class SmallDelayed(Delayed):
@@ -81,7 +81,7 @@ class SmallDelayed(Delayed):
 
 
 class Cancelled(Delayed):
-    advice = "`aegis later cancel ID`"
+    advice = "`aegis delayed cancel ID`"
 
     async def free_space(self):
         assert all(await asyncio.gather(*map(self.engine.cancel, self.ids)))

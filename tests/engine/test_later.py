@@ -58,7 +58,7 @@ def test_each_comes_within_a_second_of_its_time_and_holds_up_nothing(engine_run,
                 assert wanted <= (now() - begun).total_seconds() < wanted + 2
                 age = now() - message.timestamp
                 assert message.timestamp == dated if wanted == 3 else age.total_seconds() < 1
-        (waiting,) = await engine.list_waiting(topic)
+        (waiting,) = await engine.list_delayed(topic)
         assert abs(waiting.due - begun - timedelta(days=400)) < timedelta(seconds=2)
 
     engine_run(work)
@@ -114,7 +114,7 @@ def test_it_commits_or_aborts_with_its_transaction(engine_run, topic):
                 cancelled = await (await tx.send(topic, "cancelled", delay=0.1))
                 await asyncio.sleep(1)
                 assert await cancelled.cancel()
-                assert await engine.count_waiting() == []
+                assert await engine.count_delayed() == []
         await asyncio.sleep(1)
         assert await payloads(engine, topic) == ["placed", "reminder"]
         offsets = (await engine.offsets(topic))[0]
@@ -127,22 +127,22 @@ def test_it_commits_or_aborts_with_its_transaction(engine_run, topic):
 @in_simulated_time
 def test_they_are_counted_and_listed(engine_run, topic):
     async def work(engine):
-        assert await engine.count_waiting() == []
+        assert await engine.count_delayed() == []
         names = [f"{topic}-{n}" for n in range(9)]  # two of them share a partition
         for name in names:
             await engine.create_topic(name, partitions=2)
-        assert await engine.list_waiting(names[0]) == []
+        assert await engine.list_delayed(names[0]) == []
         async with engine.producer() as producer:
             for hours in (3, 1, 2):
                 for name in names:
                     await producer.send(name, hours, key=str(hours), delay=f"{hours}h")
-        counts = await engine.count_waiting()
+        counts = await engine.count_delayed()
         assert [(count.topic, count.messages) for count in counts] == [(n, 3) for n in names]
         assert 3_590 < (counts[0].next_due - now()).total_seconds() <= 3_601
-        first, second = await engine.channel(names[4]).list_waiting(limit=2)
+        first, second = await engine.channel(names[4]).list_delayed(limit=2)
         assert [first.message, second.message] == [Message("1", 1), Message("2", 2)]
         assert await engine.cancel(first.id)
-        assert [w.message.payload for w in await engine.list_waiting(names[4])] == [2, 3]
+        assert [w.message.payload for w in await engine.list_delayed(names[4])] == [2, 3]
 
     engine_run(work)
 
@@ -158,7 +158,7 @@ def test_they_are_deleted_with_their_topic(engine_run, topic, caplog):
         await asyncio.sleep(4)
         assert await payloads(engine, topic) == ["new"]
         assert await old.cancel() is True
-        assert await engine.count_waiting() == []
+        assert await engine.count_delayed() == []
 
     engine_run(work)
     assert f"1 delayed messages are dropped, because their topic {topic} was" in caplog.text
@@ -203,7 +203,7 @@ def test_what_cannot_arrive_is_refused_at_once(engine_run, topic):
                 await engine.cancel(wrong)
         with pytest.raises(Misuse, match="idempotent"):
             await engine.producer(acks="none").send(topic, 1, key="k", delay=1)
-        assert [count.messages for count in await engine.count_waiting()] == [1]
+        assert [count.messages for count in await engine.count_delayed()] == [1]
 
     engine_run(work)
 
@@ -217,5 +217,5 @@ def test_the_blocking_engine_keeps_them_over_a_restart_without_its_timetable(tmp
     for timetable in tmp_path.rglob("later-*.sqlite"):
         timetable.write_bytes(b"damaged" * 1_000)
     with sync.StreamingEngine.open(tmp_path) as engine:
-        assert [waiting.id for waiting in engine.list_waiting("mail")] == [kept.id]
+        assert [waiting.id for waiting in engine.list_delayed("mail")] == [kept.id]
         assert engine.cancel(kept.id) is True

@@ -22,14 +22,14 @@ from aegis_cluster.sync import StreamingEngine
 engine = StreamingEngine.connect(sys.argv[1]).start()
 engine.create_topic("t")
 engine.publish("t", "later", delay="1h")
-print(len(engine.list_waiting("t")), flush=True)
+print(len(engine.list_delayed("t")), flush=True)
 input()
 if os.fork():
     os.wait()
 print("forked", flush=True)
 input()
 engine.publish("t", "child")
-print(len(engine.list_waiting("t")), flush=True)
+print(len(engine.list_delayed("t")), flush=True)
 """
 
 
@@ -94,7 +94,7 @@ def test_a_forked_child_of_a_killed_server_holds_nobody_up_and_serves_later(tmp_
             server.wait()
             engine.publish("t", "after")
             engine.publish("t", "later", delay="1h")
-            assert len(engine.list_waiting("t")) == 2
+            assert len(engine.list_delayed("t")) == 2
         assert next_step(server) == "2\n"
     with StreamingEngine.connect(tmp_path) as engine:
         assert [message.payload for message in engine.history("t", 9)] == [

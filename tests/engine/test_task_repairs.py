@@ -140,7 +140,7 @@ def test_cancelling_a_delayed_message_cancels_its_task(run, topic):
         task = await engine.enqueue(topic, "old", unique="u", delay="1h")
         waiting = asyncio.ensure_future(task.wait())
         assert await ids(engine, topic, "delayed") == [task.id]
-        assert await engine.cancel((await engine.list_waiting(topic))[0].id)
+        assert await engine.cancel((await engine.list_delayed(topic))[0].id)
         assert (await engine.enqueue(topic, "new", unique="u")).is_new
         assert (await waiting).state == "cancelled"
         assert await ids(engine, topic, "cancelled") == [task.id]
@@ -250,7 +250,7 @@ def test_a_purge_cancels_all_that_waits_while_a_worker_runs(run, topic):
             assert await queue.purge() == 0
         assert gate.begun == ["running", "following"]
         assert sum((await queue.lag()).values()) == 0
-        assert await engine.list_waiting(topic) == []
+        assert await engine.list_delayed(topic) == []
 
     run(main, partitions=2)
 

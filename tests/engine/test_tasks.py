@@ -326,7 +326,7 @@ def test_a_task_that_is_cancelled_before_its_start_never_runs(run, topic, naming
         assert await engine.task(task.id).cancel()
         assert await task.cancel()
         assert (await waiting).state == "cancelled"
-        assert await engine.count_waiting() == [] or "unique" in naming
+        assert await engine.count_delayed() == [] or "unique" in naming
         await asyncio.sleep(5)
         queue = engine.persistent_subscription(topic, "workers")
         for _ in range(2):
@@ -688,7 +688,7 @@ def test_a_task_that_is_cancelled_at_once_leaves_no_delayed_message(run, topic, 
         task = await engine.enqueue(topic, 1, delay="1h")
         assert await task.cancel()
         await asyncio.sleep(5)
-        assert await engine.list_waiting(topic) == []
+        assert await engine.list_delayed(topic) == []
 
     run(main)
 

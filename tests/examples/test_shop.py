@@ -93,7 +93,7 @@ def test_the_shop_runs_on_a_directory_and_then_on_three_nodes(tmp_path):
             worker.until_it_says("thanks for order-3")
         assert worker.said.count("thanks for") == 1
         with StreamingEngine.connect(nodes) as engine:
-            assert len(engine.list_waiting("mails")) == 3
+            assert len(engine.list_delayed("mails")) == 3
     finally:
         cluster.run("cluster", "down")
 

@@ -171,7 +171,7 @@ def test_ctrl_c_stops_a_command_of_windows_in_order(tmp_path, workers):
     words = "stream", "run", "app:processor"
     with Machine(tmp_path).node():
         windows.aegis("topic create orders")
-        with windows.start("-m", "aegis_cluster", *words, f"--workers={workers}") as command:
+        with windows.start("-m", "aegis_cluster", *words, f"--processes={workers}") as command:
             try:
                 said = [*takewhile(lambda line: "is running" not in line, command.stderr)]
                 command.send_signal(signal.SIGTERM)

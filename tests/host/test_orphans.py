@@ -104,7 +104,7 @@ def test_a_node_and_the_workers_of_a_processor(tmp_path):
     with program(tmp_path, AEGIS, "node", "run", "--config=node.toml") as node:
         with StreamingEngine.connect(address, request_timeout=WAIT_MAX_S) as engine:
             fill(engine)
-        words = "stream", "run", "app:processor", "--workers=2"
+        words = "stream", "run", "app:processor", "--processes=2"
         with program(tmp_path, AEGIS, *words, AEGIS_BOOTSTRAP=address) as running:
             running.until_it_says("is running", times=2)
             running.until_it_says("at work")

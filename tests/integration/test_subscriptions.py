@@ -130,7 +130,10 @@ def test_kills_lose_no_message_and_redeliver_no_acknowledged_one(tmp_path: Path)
         assert "work" in nodes.run("queue", "list", "--topic", "numbers")
         replayed = nodes.run("queue", "replay", "numbers", "work", "--only", "parked")
         assert replayed.strip() == "replayed 0"
-        assert json.loads(nodes.run("queue", "parked", "numbers", "work", "--json")) == []
+        assert (
+            json.loads(nodes.run("queue", "dead", "numbers", "work", "--only=parked", "--json"))
+            == []
+        )
         nodes.run("queue", "reset", "numbers", "work", "--yes", "--to", "earliest", code=1)
         for process in processes:
             process.kill()

@@ -261,7 +261,7 @@ def test_a_processor_is_retired_with_its_group(cluster, tmp_path):
     cluster.sleep(3)
     end(cluster, task)
     assert [summary.label for summary in look(cluster).values()] == ["processor labels"]
-    with pytest.raises(Misuse, match="aegis stream delete labels"):
+    with pytest.raises(Misuse, match="aegis stream remove labels"):
         cluster.run("admin", lambda engine: lookup.forget(engine, "labels", "processor"))
     cluster.run("admin", lambda engine: engine.group("labels").delete())
     assert look(cluster) == {}

@@ -111,4 +111,4 @@ def test_replication_waits_for_every_node_and_then_the_first_can_be_lost():
         replicate()
         cluster.nodes[0].destroy("it is lost")
         assert cluster.payloads("orders") == ["now"]
-        assert len(cluster.run(cluster.engine.list_waiting("orders"))) == 1
+        assert len(cluster.run(cluster.engine.list_delayed("orders"))) == 1

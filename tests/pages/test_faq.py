@@ -25,7 +25,7 @@ QUESTIONS = {
     "Why is data not evenly distributed among partitions?": "spread by batch",
     "Why partition leaders migrate themselves some times?": "shutdown or failover",
     # Celery
-    "Why aren't my tasks processed?": "aegis explain subscription",
+    "Why aren't my tasks processed?": "aegis explain queue",
     "How do I purge all waiting tasks?": "aegis queue purge",
     "How do I get the result of a task if I have the ID that points there?": "engine.task(task.id)",
     "Isn't using pickle a security concern?": "Pickle is never used",

@@ -73,7 +73,6 @@ BREAKS = (
     "cluster status --all --partitions --json.json.consumers[].tasks.expires_seconds",
     "consumer list --json.json[].tasks.expires_seconds",
     "explain queue jobs/workers --watch 10ms --json.json.consumer.tasks.expires_seconds",
-    "explain subscription jobs/workers --watch 10ms --json.json.consumer.tasks.expires_seconds",
     # Workflows; only a worker makes these objects
     "aegis_cluster.BlockingTaskJob: arguments by place",
     "aegis_cluster.TaskJob: arguments by place",
@@ -87,6 +86,44 @@ BREAKS = (
     "cluster replicate ",
     "aegis cluster recover --skip-offsets",
     "aegis partition recover --skip-offsets",
+    # Projects, files and commands
+    *(
+        f"{program}{command}"
+        for program in ("aegis ", "")
+        for command in (
+            "stream delete",
+            "schedule delete",
+            "explain subscription",
+            "queue parked",
+            "later",
+        )
+    ),
+    "aegis stream run --workers",
+    *(
+        f"aegis view plan --{name}"
+        for name in (
+            "into",
+            "replace",
+            "timeout",
+            "bootstrap",
+            "client-key",
+            "server-key",
+            "secret",
+        )
+    ),
+    "aegis_cluster.WaitingCount",
+    "aegis_cluster.WaitingMessage",
+    *(
+        f"aegis_cluster.{module}{method}"
+        for module in ("", "sync.")
+        for method in (
+            "Channel.list_waiting",
+            "LazyEngine.count_waiting",
+            "LazyEngine.list_waiting",
+            "StreamingEngine.count_waiting",
+            "StreamingEngine.list_waiting",
+        )
+    ),
     # Imports
     "aegis kafka import --compression: none",
     "aegis kafka cutover --compression: none",

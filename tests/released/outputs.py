@@ -104,9 +104,7 @@ find jobs --key k --json
 sql FROM"jobs" --json
 queue list --topic jobs --json
 queue describe jobs workers --json
-queue parked jobs workers --json
 queue dead jobs workers --traceback --json
-explain subscription jobs/workers --watch 10ms --json
 txn list --open --json
 txn describe open --json
 explain txn open --json
@@ -140,8 +138,8 @@ task cancel builds:second --json
 task result builds:second --json
 POST /ui/api/tasks/builds/cancel {"id":"builds:second"}
 publish jobs --file orders.jsonl --delay 1h --json
-later list --json
-later list jobs --json
+delayed list --json
+delayed list jobs --json
 GET /topics
 GET /topics/jobs
 GET /topics/nothing
@@ -182,10 +180,9 @@ PATCH /ui/api/topics/made {"retention":"1h"}
 DELETE /ui/api/topics/made
 event list account- --topic bank --json
 schedule list --json
-schedule delete reports nightly --json
-schedule delete reports nightly --json --timeout 30s
+schedule remove reports nightly --yes --json
 queue update jobs workers --max-deliveries 7 --json
-later cancel RECEIPT --json
+delayed cancel RECEIPT --json
 POST /ui/api/later/jobs/cancel {"id":"RECEIPT"}
 queue replay jobs workers --json
 POST /ui/api/queues/jobs/workers/replay {"all":true}
@@ -204,7 +201,6 @@ view reset report.sql --source sqlite:sales.db --dry-run --json
 view remove report.sql --source sqlite:sales.db --into sqlite:report.db --yes --json
 queue list --json
 queue describe mails mailers --json
-queue parked mails mailers --json
 queue dead mails mailers --traceback --json
 queue update mails mailers --max-deliveries 7 --json
 task retry mails:0 --json
@@ -236,7 +232,7 @@ stream run totals:app --until-end
 explain processor totals --watch 10ms --json
 stream reset totals --dry-run --json
 stream reset totals --yes --json
-stream delete totals --yes --json
+stream remove totals --yes --json
 user add bob --json
 user token add bob --expires 90d --note alerts --json
 user token list --json

@@ -48,12 +48,12 @@ def test_no_default_has_changed(today):
 
 
 def test_a_changed_argument_flag_and_setting_are_found(monkeypatch, tmp_path):
-    (count,) = (p for p in dict(commands(app))["aegis later list"].params if "--count" in p.opts)
+    (count,) = (p for p in dict(commands(app))["aegis task list"].params if "--count" in p.opts)
     monkeypatch.setattr(count, "default", 21)
-    monkeypatch.setattr(StreamingEngine.list_waiting, "__defaults__", (101,))
+    monkeypatch.setattr(StreamingEngine.list_tasks, "__defaults__", (None, 101))
     monkeypatch.setattr(NodeConfig.__dataclass_fields__["shards"], "default", 2)
     assert set(changes_since(describe_defaults(tmp_path))) >= {
-        "aegis later list --count: 20 -> 21",
-        "aegis_cluster.StreamingEngine.list_waiting limit: 100 -> 101",
+        "aegis task list --count: 20 -> 21",
+        "aegis_cluster.StreamingEngine.list_tasks limit: 100 -> 101",
         "[node] shards: 1 -> 2",
     }

@@ -52,7 +52,7 @@ async def go_on_with_reminders(engine, folder, date) -> None:
     arrived = await program.until(engine, "reminders", count + 1)
     assert payloads(arrived) == [*reminders[:count], "new"]
     waiting = [
-        row for row in await engine.list_waiting("reminders") if row.due > date + timedelta(1)
+        row for row in await engine.list_delayed("reminders") if row.due > date + timedelta(1)
     ]
     assert payloads(row.message for row in waiting) == reminders[count:]
     assert (waiting[-1].due - STORED).days == 9 * 365

@@ -167,7 +167,7 @@ def test_nothing_changes_in_a_dry_run_or_while_workers_run(shop):
     reset = shop.run(reset_application(shop.engine, "app", dry_run=True))
     assert reset.positions == {TopicPartition("orders", 0): 0}
     assert "app.orders.changelog" in reset.topics
-    shop.aegis("stream delete app --dry-run")
+    shop.aegis("stream remove app --dry-run")
     with pytest.raises(OffsetOutOfRange):
         shop.aegis("stream reset app --to 99 --yes")
     shop.order(1)
@@ -207,6 +207,7 @@ def test_a_command_that_dies_after_any_change_can_be_repeated(shop, monkeypatch,
 def test_a_deletion_leaves_the_topics_of_others(shop, is_old):
     for topic in ("app.dead", "app.progress", "app.prices.changelog"):
         shop.run(shop.engine.create_topic(topic))
+    shop.run(shop.engine.publish("app.dead", 1))  # an empty one would be removed
     total(shop, rekeyed=True, name="app.eu")
     shop.forget_topology()
     others = shop.topics()
@@ -214,7 +215,7 @@ def test_a_deletion_leaves_the_topics_of_others(shop, is_old):
     if is_old:
         shop.forget_topology()
     for _ in range(2):
-        shop.aegis("stream delete app --yes")
+        shop.aegis("stream remove app --yes")
         assert shop.topics() == others
     assert [group.name for group in shop.run(shop.engine.list_groups())] == ["app.eu"]
     with pytest.raises(GroupNotFound, match="no stream processor 'app'"):
@@ -226,7 +227,7 @@ def test_a_plain_group_is_not_deleted_as_a_processor(shop):
     shop.process(shop.app().source("orders").sink("out"))
     shop.forget_topology()
     with pytest.raises(Misuse, match="`aegis group delete app`"):
-        shop.aegis("stream delete app --yes")
+        shop.aegis("stream remove app --yes")
     shop.aegis("group delete app")
     assert shop.run(shop.engine.list_groups()) == []
 

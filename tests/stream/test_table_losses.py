@@ -54,7 +54,7 @@ def run_with_gap(shop, app):
     shop.process(app)
 
 
-@pytest.mark.parametrize("command", ["reset", "delete"])
+@pytest.mark.parametrize("command", ["reset", "remove"])
 def test_old_windows_stay_and_whole_ones_are_computed_again(shop, command):
     run_with_gap(shop, windows(shop))
     run_sql(shop, "UPDATE report SET value = 999 WHERE value = 8")

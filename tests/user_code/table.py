@@ -40,7 +40,7 @@ EXEMPT = {
         Record Reset Running State Stream StreamingEngine Subscriber SubscriptionDescription
         TableComparison EngineStats BlockingTaskHandle TaskFunction TaskHandle
         Task TaskStatus TopicDescription Topology Transaction TransactionDescription Truncate Update
-        VerifyReport WaitingMessage Window World BlockingTaskJob Step TaskJob TaskStep
+        VerifyReport DelayedMessage Window World BlockingTaskJob Step TaskJob TaskStep
     """,
     "Its function runs only at a deployment; see tests/stream/test_edited_functions.py.": """
         Stream.to_table

@@ -87,7 +87,7 @@ async def _check_waiting(stage: Stage, count: int) -> None:
     """A reader can have the last shipment before its sender has noted the arrival."""
     until = time.monotonic() + NOTED_S
     while True:
-        waiting = sum(row.messages for row in await stage.engine.count_waiting(timeout=LIMIT_S))
+        waiting = sum(row.messages for row in await stage.engine.count_delayed(timeout=LIMIT_S))
         if waiting == count:
             return
         if waiting < count or time.monotonic() > until:

@@ -437,7 +437,7 @@ class Ticker(BackgroundActivity):
         elif is_behind and not self._is_warned:
             self._warn(
                 f"has already run until {from_ms(state.through_ms)}, and waits for that time. If a"
-                " clock was wrong then, `aegis schedule delete` lets it begin again."
+                " clock was wrong then, stop it: `aegis schedule remove` lets it begin again."
             )
         self._is_warned = is_ahead or is_behind
 

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
 
 _FOR_INTERNAL: Final = {
-    DELAYED_TOPIC: "It holds delayed messages, which `aegis later list` shows; `aegis topic delete"
-    " NAME` drops those of a topic, and `aegis later cancel ID` one.",
+    DELAYED_TOPIC: "It holds delayed messages, which `aegis delayed list` shows; `aegis topic"
+    " delete NAME` drops those of a topic, and `aegis delayed cancel ID` one.",
     GROUPS_TOPIC: "It holds consumer groups; remove some with `aegis group delete NAME`.",
     SUBSCRIPTIONS_TOPIC: "It holds queues; remove some with `aegis queue delete`.",
     AUDIT_TOPIC: f"Shorten it with `aegis topic alter {AUDIT_TOPIC} --retention DURATION`.",
@@ -45,7 +45,7 @@ def advice_for(env: Environment) -> str:
 
 def _how_to_shrink(topic: TopicInfo) -> str:
     if topic.role is PROCESSOR:
-        return "It belongs to a processor, whose state `aegis stream delete APP` removes."
+        return "It belongs to a processor, whose state `aegis stream remove APP` deletes."
     if topic.role is not USER:
         return _FOR_INTERNAL.get(topic.name, "")
     delete = f"`aegis topic delete {topic.name}`"

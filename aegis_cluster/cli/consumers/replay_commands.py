@@ -7,9 +7,10 @@ numbers.
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -28,6 +29,19 @@ if TYPE_CHECKING:
     from aegis_cluster import ParkedMessage, PersistentSubscription, StreamingEngine
 
 
+class Failure(NamedTuple):
+    kind: str
+    error: str
+    traceback: str
+    died_at: datetime
+
+
+def _failure_of(failed: DeadLetter | ParkedMessage) -> Failure:
+    if isinstance(failed, DeadLetter):
+        return Failure("dead", failed.error, failed.traceback, failed.died_at)
+    return Failure("parked", failed.reason, "", failed.parked_at)
+
+
 @dataclass(frozen=True)
 class Filter:
     """The options that choose messages. A message has to match all that are given."""
@@ -38,18 +52,13 @@ class Filter:
     since: datetime | None
 
     def wants(self, failed: DeadLetter | ParkedMessage) -> bool:
-        if isinstance(failed, DeadLetter):
-            why = failed.error
-            at = failed.died_at
-        else:
-            why = failed.reason
-            at = failed.parked_at
+        failure = _failure_of(failed)
         key = None if failed.message is None else failed.message.key
         return (
             (not self.offsets or (failed.partition, failed.offset) in self.offsets)
-            and (self.error is None or self.error in why)
+            and (self.error is None or self.error in failure.error)
             and (self.key is None or key in (self.key, self.key.encode(errors="surrogateescape")))
-            and (self.since is None or self.since <= at)
+            and (self.since is None or self.since <= failure.died_at)
         )
 
     @property
@@ -94,6 +103,11 @@ def _filter_options(command: Command) -> Command:
     return command
 
 
+_only_option = click.option(
+    "--only", type=click.Choice(["dead", "parked"]), help="Only one of the two kinds."
+)
+
+
 def _letters_of(handle: PersistentSubscription, engine: StreamingEngine) -> DeadLetters:
     return DeadLetters(handle.calls, lambda: engine.deadline(None))
 
@@ -102,6 +116,8 @@ def _letters_of(handle: PersistentSubscription, engine: StreamingEngine) -> Dead
 @click.argument("topic")
 @click.argument("name")
 @_filter_options
+@_only_option
+@click.option("--count", type=click.IntRange(min=1), help="How many to show, from the first on.")
 @click.option("--traceback", "with_traceback", is_flag=True, help="Show the tracebacks, too.")
 @exact_numbers()
 @cluster_command(with_json=False)
@@ -111,48 +127,80 @@ async def dead(
     topic: str,
     name: str,
     *,
+    only: str | None,
+    count: int | None,
     with_traceback: bool,
     as_json: bool,
     **options: Any,
 ) -> None:
-    """Show the dead letters of the queue NAME of TOPIC that were not replayed, and why.
+    """Show the parked messages and the dead letters of the queue NAME of TOPIC, and why.
+
+    Those that were replayed or dismissed are left out.
 
     \b
     Example:
       aegis queue dead mails senders --error TimeoutError --traceback
     """
     chosen = Filter(**options)
-    count = 0
     handle = engine.persistent_subscription(topic, name)
-    async with aclosing(_letters_of(handle, engine).each()) as letters:
-        async for letter in letters:
-            if not chosen.wants(letter):
-                continue
-            if as_json:
-                write_exact_json(_as_json(letter), before=", " if count else "[", end="")
-            else:
-                _show(letter, with_traceback=with_traceback)
-            count += 1
+
+    async def each() -> AsyncGenerator[DeadLetter | ParkedMessage]:
+        if only != "dead":
+            async for parked in each_parked(handle.calls, None, lambda: engine.deadline(None)):
+                yield parked
+        if only != "parked":
+            async with aclosing(_letters_of(handle, engine).each()) as letters:
+                async for letter in letters:
+                    yield letter
+
+    async with aclosing(each()) as found:
+        wanted = (failed async for failed in found if chosen.wants(failed))
+        await print_failed(wanted, count, with_traceback=with_traceback, as_json=as_json)
+
+
+async def print_failed(
+    messages: AsyncIterator[DeadLetter | ParkedMessage],
+    limit: int | None = None,
+    *,
+    with_traceback: bool = False,
+    as_json: bool,
+) -> None:
+    """Print each as it comes: there may be a hundred thousand. JSON is one list."""
+    count = 0
+    async for failed in messages:
+        if as_json:
+            write_exact_json(_as_json(failed), before=", " if count else "[", end="")
+        else:
+            _show(failed, with_traceback=with_traceback)
+        count += 1
+        if count == limit:
+            break
     if as_json:
         write("]" if count else "[]")
     elif not count:
-        note("There is no such dead letter.")
+        note("There is no such dead letter or parked message.")
 
 
-def _show(letter: DeadLetter, *, with_traceback: bool) -> None:
-    tries = "1 attempt" if letter.delivery_count == 1 else f"{letter.delivery_count} attempts"
-    when = letter.died_at.isoformat(timespec="seconds")
-    say(f"{letter.partition}/{letter.offset}  {when}  {tries}  {letter.error}".rstrip())
-    write(f"  key {letter.message.key!r}, payload {letter.message.payload!r:.300}")
+def _show(failed: DeadLetter | ParkedMessage, *, with_traceback: bool) -> None:
+    kind, error, traceback, at = _failure_of(failed)
+    tries = "1 attempt" if failed.delivery_count == 1 else f"{failed.delivery_count} attempts"
+    when = at.isoformat(timespec="seconds")
+    say(f"{failed.partition}/{failed.offset}  {kind}  {when}  {tries}  {error}".rstrip())
+    if failed.message is None:
+        write("  no longer kept")
+    else:
+        write(f"  key {failed.message.key!r}, payload {failed.message.payload!r:.300}")
     if with_traceback:
-        write(*(f"  {line}" for line in letter.traceback.splitlines()))
+        write(*(f"  {line}" for line in traceback.splitlines()))
 
 
-def _as_json(letter: DeadLetter) -> dict[str, Any]:
-    names = "partition", "offset", "delivery_count", "error", "traceback"
-    return {name: getattr(letter, name) for name in names} | {
-        "died_at": letter.died_at.isoformat(),
-        "message": message_to_json(letter.message),
+def _as_json(failed: DeadLetter | ParkedMessage) -> dict[str, Any]:
+    failure = _failure_of(failed)
+    return {
+        **{name: getattr(failed, name) for name in ("partition", "offset", "delivery_count")},
+        **failure._asdict(),
+        "died_at": failure.died_at.isoformat(),
+        "message": None if failed.message is None else message_to_json(failed.message),
     }
 
 
@@ -160,7 +208,7 @@ def _as_json(letter: DeadLetter) -> dict[str, Any]:
 @click.argument("topic")
 @click.argument("name")
 @_filter_options
-@click.option("--only", type=click.Choice(["dead", "parked"]), help="Only one of the two kinds.")
+@_only_option
 @cluster_command()
 async def replay(
     engine: StreamingEngine, topic: str, name: str, only: str | None, **options: Any
@@ -195,7 +243,7 @@ async def replay(
 @click.argument("topic")
 @click.argument("name")
 @_filter_options
-@click.option("--only", type=click.Choice(["dead", "parked"]), help="Only one of the two kinds.")
+@_only_option
 @yes_option
 @cluster_command()
 async def dismiss(

@@ -1,4 +1,4 @@
-"""`aegis schedule list | delete | remove`."""
+"""`aegis schedule list | remove`."""
 
 from __future__ import annotations
 
@@ -15,15 +15,11 @@ from aegis_cluster.background.scheduling.store import (
     ScheduleStore,
     scheduled_topics,
 )
-from aegis_cluster.cli.app import CommandFailed
-from aegis_cluster.cli.confirmation import confirm, yes_option
 from aegis_cluster.cli.connection import Output, cluster_command
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import note
 from aegis_cluster.cli.removal.commands import remove_schedule
 from aegis_cluster.errors import Forbidden
-from aegis_cluster.monitoring.lookup import forget_schedule
-from aegis_cluster.security.acl.model import Operation
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -31,7 +27,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def schedule() -> None:
-    """List and delete the schedules of periodic jobs."""
+    """List and remove the schedules of periodic jobs."""
 
 
 @schedule.command("list")
@@ -47,30 +43,6 @@ async def list_command(engine: StreamingEngine, topic: str | None) -> Output:
     """
     found = await _schedules(engine, topic)
     return list(map(asdict, found)), partial(_show, found)
-
-
-@schedule.command()
-@click.argument("topic")
-@click.argument("name")
-@yes_option
-@cluster_command()
-async def delete(engine: StreamingEngine, topic: str, name: str, yes: bool) -> Output:
-    """Delete the schedule NAME of TOPIC, with its missed ticks.
-
-    Remove it from the application first: a process that still runs it begins again from now.
-
-    \b
-    Example:
-      aegis schedule delete reports nightly
-    """
-    await ScheduleStore(engine, topic).require(Operation.DELETE)
-    if all(found.name != name for found in await _schedules(engine, topic)):
-        raise CommandFailed(f"{topic} has no schedule {name!r}. `aegis schedule list` shows all.")
-    if not yes:
-        confirm(f"Delete the schedule {name} of {topic}, with the ticks that it has missed?")
-    await ScheduleStore(engine, topic).delete(name)
-    await forget_schedule(engine, topic, name)
-    return {"deleted": name}, f"deleted {name}"
 
 
 schedule.add_command(remove_schedule)
@@ -93,7 +65,7 @@ def _show(found: list[ScheduleDescription]) -> None:
     columns = ("topic", "name", "when", "missed", "last", "next")
     show(columns, list(map(_row, found)), empty="There are no schedules that you may see.")
     for late in (schedule for schedule in found if schedule.is_overdue):
-        note(f"{late.name} of {late.topic} is overdue. Start its worker, or delete the schedule.")
+        note(f"{late.name} of {late.topic} is overdue. Start its worker, or remove the schedule.")
 
 
 def _row(schedule: ScheduleDescription) -> tuple[str, ...]:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -20,35 +19,26 @@ from aegis_cluster.cli.connection import (
     as_seconds,
     cluster_command,
     empty_list_message,
-    json_option,
 )
 from aegis_cluster.cli.consumers.lags import LAG_S, note_unknown
 from aegis_cluster.cli.consumers.replay_commands import dead, dismiss, replay
 from aegis_cluster.cli.losses import skipped_by_reset
-from aegis_cluster.cli.output.message_lines import as_json as message_as_json
 from aegis_cluster.cli.output.tables import format_count, show
-from aegis_cluster.cli.output.terminal import note, say, write, write_exact_json
+from aegis_cluster.cli.output.terminal import say
 from aegis_cluster.cli.positions import hint_if_timestamp, positions_output, start_option
-from aegis_cluster.client.message_json import message_to_json
 from aegis_cluster.client.subscriptions.notices import LIMIT_OPTIONS, limit_in_words
-from aegis_cluster.client.subscriptions.parked import each_parked
 from aegis_cluster.client.subscriptions.purge import purge as purge_queue
 from aegis_cluster.errors import AegisError
 from aegis_cluster.monitoring.explain.findings import is_or_are, pluralize
 from aegis_cluster.monitoring.explain.subscriptions import declined_in_words
-from aegis_cluster.wire.exact_json import exact_numbers
 
 if TYPE_CHECKING:
     from aegis_cluster import (
         Offset,
-        ParkedMessage,
         StreamingEngine,
         SubscriptionDescription,
         SubscriptionListing,
     )
-
-
-_PARKED_ROW: Final = "{:<9}  {:<10}  {:<10}  {}"
 
 
 @click.group()
@@ -227,47 +217,6 @@ async def purge(
     return {"purged": count}, f"purged {count}"
 
 
-@queue.command()
-@click.argument("topic")
-@click.argument("name")
-@click.option("--count", type=click.IntRange(min=1), help="How many to show, from the first on.")
-@exact_numbers()
-@cluster_command(with_json=False)
-@json_option
-async def parked(
-    engine: StreamingEngine, topic: str, name: str, count: int | None, as_json: bool
-) -> None:
-    """Show the messages that the queue NAME of TOPIC has parked, and why.
-
-    \b
-    Example:
-      aegis queue parked orders billing --count 20
-    """
-    handle = engine.persistent_subscription(topic, name)
-    messages = each_parked(handle.calls, count, lambda: engine.deadline(None))
-    await print_parked(messages, as_json=as_json)
-
-
-async def print_parked(messages: AsyncIterator[ParkedMessage], *, as_json: bool) -> None:
-    """Print each as it comes: there may be a hundred thousand. JSON is one list."""
-    count = 0
-    async for parked in messages:
-        if as_json:
-            write_exact_json(_parked_as_json(parked), before=", " if count else "[", end="")
-        else:
-            if not count:
-                say(_PARKED_ROW.format("partition", "offset", "deliveries", "reason"))
-            row = parked.partition, parked.offset, parked.delivery_count, parked.reason
-            say(_PARKED_ROW.format(*row))
-            text = parked.message and message_as_json(parked.message, is_exact=False)
-            say(f"  {text or 'no longer kept'}")
-        count += 1
-    if as_json:
-        write("]" if count else "[]")
-    elif not count:
-        note("No message is parked.")
-
-
 queue.add_command(dead)
 queue.add_command(replay)
 queue.add_command(dismiss)
@@ -399,15 +348,4 @@ def _as_json(state: SubscriptionDescription) -> dict[str, Any]:
         ],
         **{name: getattr(state, name) for name in counts},
         "consumers": [asdict(consumer) for consumer in state.consumers],
-    }
-
-
-def _parked_as_json(parked: ParkedMessage) -> dict[str, Any]:
-    return {
-        "partition": parked.partition,
-        "offset": parked.offset,
-        "delivery_count": parked.delivery_count,
-        "reason": parked.reason,
-        "parked_at": parked.parked_at.isoformat(),
-        "message": None if parked.message is None else message_to_json(parked.message),
     }

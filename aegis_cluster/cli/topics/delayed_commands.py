@@ -1,4 +1,4 @@
-"""`aegis later list | cancel`, and `aegis publish --delay`."""
+"""`aegis delayed list | cancel`, and `aegis publish --delay`."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 
 @click.group()
-def later() -> None:
+def delayed() -> None:
     """List and cancel delayed messages."""
 
 
-@later.command("list")
+@delayed.command("list")
 @click.argument("topic", required=False)
 @click.option("--count", type=click.IntRange(min=1), default=20, help="At most this many messages.")
 @cluster_command()
@@ -34,16 +34,16 @@ async def list_command(engine: StreamingEngine, topic: str | None, count: int) -
 
     \b
     Examples:
-      aegis later list
-      aegis later list reminders --count 100 --json
+      aegis delayed list
+      aegis delayed list reminders --count 100 --json
     """
     empty = empty_list_message(engine, "delayed messages")
     if topic is None:
-        counts = await engine.count_waiting()
+        counts = await engine.count_delayed()
         sums = [(row.topic, row.messages, row.size, _text(row.next_due)) for row in counts]
         columns = ("topic", "messages", "bytes", "next")
         return list(map(asdict, counts)), partial(show, columns, sums, empty=empty)
-    listed = await engine.list_waiting(topic, count)
+    listed = await engine.list_delayed(topic, count)
     keys = [waiting.message.key for waiting in listed]
     names = [
         key.decode(errors="backslashreplace") if isinstance(key, bytes) else key for key in keys
@@ -53,7 +53,7 @@ async def list_command(engine: StreamingEngine, topic: str | None, count: int) -
     return result, partial(show, ("id", "due", "key"), rows, empty=empty)
 
 
-@later.command()
+@delayed.command()
 @click.argument("message_id", metavar="ID")
 @yes_option
 @cluster_command()
@@ -62,7 +62,7 @@ async def cancel(engine: StreamingEngine, message_id: str, yes: bool) -> Output:
 
     \b
     Example:
-      aegis later cancel reminders:17:1767225600000
+      aegis delayed cancel reminders:17:1767225600000
     """
     if not yes:
         confirm(f"Delete the delayed message {message_id}, which then never arrives?")

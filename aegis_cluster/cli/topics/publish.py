@@ -291,7 +291,7 @@ def publish(
     def show() -> None:
         say(f"{tally.summary(topic)}, read as {source.read_as}")
         if when:
-            note(f"They are delayed; `aegis later list {topic}` shows them.")
+            note(f"They are delayed; `aegis delayed list {topic}` shows them.")
         where = "in row" if form == "parquet" else "on line"
         for what, (count, line) in source.remarks.items():
             note(f"{what}: {count:,}, the first {where} {line}")

@@ -235,8 +235,8 @@ async def cancel(cluster: ClusterClient, message_id: str, deadline: float) -> bo
 
 
 @dataclass(frozen=True, slots=True)
-class WaitingCount:
-    """The messages that wait for one topic.
+class DelayedCount:
+    """The delayed messages of one topic.
 
     size: about their bytes.
     next_due: the time of the first one, which is in the past if its partition takes no messages.
@@ -249,8 +249,8 @@ class WaitingCount:
 
 
 @dataclass(frozen=True, slots=True)
-class WaitingMessage:
-    """A message that waits.
+class DelayedMessage:
+    """A message that is not due yet.
 
     id: for `engine.cancel`.
     due: about when it arrives.
@@ -264,13 +264,13 @@ class WaitingMessage:
     owner: str = ""
 
 
-async def count(cluster: ClusterClient, deadline: float) -> tuple[list[WaitingCount], int]:
+async def count(cluster: ClusterClient, deadline: float) -> tuple[list[DelayedCount], int]:
     """Return the counts, sorted by topic, and the number of messages that were ever dropped
     because their topic was deleted."""
     replies = await coordinators.ask_all(cluster, CountDelayed, deadline)
     rows = [row for reply in replies for row in reply.topics]
     counts = [
-        WaitingCount(row.topic, row.messages, row.size, from_ms(now_ms() + row.next_ms))
+        DelayedCount(row.topic, row.messages, row.size, from_ms(now_ms() + row.next_ms))
         for row in sorted(rows, key=lambda row: row.topic)
     ]
     return counts, sum(reply.dropped for reply in replies)
@@ -284,13 +284,13 @@ async def count_of(cluster: ClusterClient, topic: str, deadline: float) -> int:
     return 0
 
 
-async def list_waiting(
+async def list_delayed(
     cluster: ClusterClient, topic: str, limit: int, deadline: float
-) -> list[WaitingMessage]:
+) -> list[DelayedMessage]:
     """Return the next messages to arrive in a topic. Raises `TopicNotFound`."""
     await cluster.find([topic, DELAYED_TOPIC], deadline)
     cluster.metadata.topic(topic)
-    listed: list[WaitingMessage] = []
+    listed: list[DelayedMessage] = []
     after = None
     while len(listed) < limit and DELAYED_TOPIC in cluster.metadata.topics:
         request = ListDelayed(topic, min(limit - len(listed), DELAYED_LIST_MAX), after)
@@ -302,7 +302,7 @@ async def list_waiting(
             message_id = _id_of(topic, row.offset, row.stored_ms)
             schedule: Schedule = SCHEDULE.decode(row.schedule)
             message = _message_of(schedule)
-            listed.append(WaitingMessage(message_id, topic, due, message, schedule.owner))
+            listed.append(DelayedMessage(message_id, topic, due, message, schedule.owner))
         after = (page.messages[-1].due_ms, page.messages[-1].offset)
     return listed
 

@@ -19,7 +19,7 @@ from aegis_cluster.wire.messages.records import REMOTE_PROBLEM
 
 if TYPE_CHECKING:
     from aegis_cluster.client.admin.status_snapshot import StatusSnapshot
-    from aegis_cluster.client.publish.delayed import WaitingCount
+    from aegis_cluster.client.publish.delayed import DelayedCount
     from aegis_cluster.monitoring.groups import Groups
 
 NO_LEADER: Final = -1
@@ -36,7 +36,7 @@ class ClusterFigures:
     snapshot: StatusSnapshot
     groups: Groups
     seconds: float
-    later: tuple[list[WaitingCount], int, float] | None = None
+    later: tuple[list[DelayedCount], int, float] | None = None
     """The delayed messages by topic, the number of dropped ones, and the time of day; None: not
     known.
     """
@@ -78,7 +78,7 @@ def cluster_metrics(cluster: ClusterFigures) -> Iterator[Metric]:
     yield took
 
 
-def _later_metrics(counts: list[WaitingCount], dropped: int, now_s: float) -> Iterator[Metric]:
+def _later_metrics(counts: list[DelayedCount], dropped: int, now_s: float) -> Iterator[Metric]:
     messages = Metric("aegis_later_messages", "Number of delayed messages.")
     size = Metric("aegis_later_bytes", "Size of the delayed messages.")
     overdue = Metric("aegis_later_overdue_seconds", "Time since the first one should have arrived.")

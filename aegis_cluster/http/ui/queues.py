@@ -343,7 +343,7 @@ async def waiting_topics(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.
 
 
 async def _counts(watch: ClusterMonitor) -> list[queue_shapes.WaitingRow]:
-    return [queue_shapes.WaitingRow(**asdict(row)) for row in await watch.engine.count_waiting()]
+    return [queue_shapes.WaitingRow(**asdict(row)) for row in await watch.engine.count_delayed()]
 
 
 async def waiting(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.WaitingMessages:
@@ -352,7 +352,7 @@ async def waiting(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Waiting
     size = 0
     may_write = await may(call, Operation.WRITE, Kind.TOPIC, call.topic_name)
     may_delete = may_write and await may(call, Operation.DELETE, Kind.TOPIC, call.topic_name)
-    for each in await call.engine.list_waiting(call.topic_name, count(call)):
+    for each in await call.engine.list_delayed(call.topic_name, count(call)):
         key = each.message.key
         payload = each.message.payload
         headers = each.message.headers

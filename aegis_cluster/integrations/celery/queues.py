@@ -254,7 +254,7 @@ class TopicQueue:
             # Waits until the tasks that were enqueued before can be listed and cancelled.
             await calls.until_sent(deadline)
         cancelled = 0
-        while waiting := await engine.list_waiting(self.topic, AT_ONCE):
+        while waiting := await engine.list_delayed(self.topic, AT_ONCE):
             answers = await map_concurrently(engine.cancel, [message.id for message in waiting])
             await self.discard_bodies(delayed.message for delayed in compress(waiting, answers))
             if not (done := sum(answers)):  # they are arriving

@@ -122,10 +122,8 @@ class Application:
                 checked = stored
 
     def unfinished(self, deployment: Deployment) -> str:
-        return (
-            f"`aegis stream {deployment.unfinished} {self.id}` has not finished. Wait for it, or"
-            " run it again."
-        )
+        command = "remove" if deployment.unfinished == "delete" else deployment.unfinished
+        return f"`aegis stream {command} {self.id}` has not finished. Wait for it, or run it again."
 
     # ---- its group
 

@@ -148,7 +148,7 @@ class Delays(Writer):
 
     def result(self) -> Iterable[ResultRow]:
         yield from rows_of_topic(self.cluster, "reminders")
-        for waiting in self.cluster.run(self.cluster.engine.list_waiting("reminders", 1_000)):
+        for waiting in self.cluster.run(self.cluster.engine.list_delayed("reminders", 1_000)):
             yield waiting.message.payload, "waits"
 
     def expected(self) -> Iterable[ResultRow]:

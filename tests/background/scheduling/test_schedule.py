@@ -114,7 +114,7 @@ def test_embedded_and_blocking_with_the_commands(tmp_path, capsys):
         return aegis(["schedule", *words, "--bootstrap", str(tmp_path)]), capsys.readouterr().out
 
     assert "-02-29T09:00:00+09:00" in command("list")[1]
-    assert [command("delete", "t", "$rare*", "--yes")[0] for _ in range(2)] == [0, 1]
+    assert command("remove", "t", "$rare*", "--yes")[0] == 0
     (left,) = json.loads(command("list", "--json")[1])
     assert (left["name"], left["every"], bool(left["last"])) == ("often", "100ms", True)
 

@@ -204,7 +204,7 @@ async def go_on(engine):
             await content_of(engine, name),
             await engine.offsets(name),
         )
-    seen["waiting"] = [(w.id, w.message) for w in await engine.list_waiting("orders")]
+    seen["waiting"] = [(w.id, w.message) for w in await engine.list_delayed("orders")]
     seen["transactions"] = [(t.transactional_id, t.state) for t in await engine.list_transactions()]
     await engine.publish("jobs", "new")
     async with member_of(engine, ack_mode="manual") as member, queue_of(engine) as jobs:

@@ -87,14 +87,14 @@ class Hours:
         for record in sorted(await engine.history("mail", 1_000), key=lambda r: r.offset):
             arrived[record.partition].append(record.payload)
         assert arrived == self.partitions
-        listed = await engine.list_waiting("mail")
+        listed = await engine.list_delayed("mail")
         hours = [round((w.due.timestamp() - now_ms() / 1_000) / 3_600) for w in listed]
         assert self.waiting == [
             (self.hour + left, w.message.payload, w.message.key, w.id)
             for left, w in zip(hours, listed, strict=True)
         ]
         counts = [
-            (c.topic, c.messages, c.next_due.timestamp()) for c in await engine.count_waiting()
+            (c.topic, c.messages, c.next_due.timestamp()) for c in await engine.count_delayed()
         ]
         first = [pytest.approx(w.due.timestamp(), abs=1) for w in listed[:1]]
         assert counts == [("mail", len(listed), due) for due in first]

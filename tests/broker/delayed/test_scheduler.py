@@ -129,7 +129,7 @@ def test_a_leader_that_is_replaced_within_a_round_refuses_its_cancels(site):
     run(*planned.args)
     site.wait(1)
     assert list(map(answers, exchanges)) == [[errors.NotLeader]] * 2
-    assert len(site.do(lambda engine: engine.list_waiting("mail"))) == 1
+    assert len(site.do(lambda engine: engine.list_delayed("mail"))) == 1
 
 
 @nodes(3)
@@ -175,7 +175,7 @@ def test_what_cannot_begin_a_round_at_once_is_taken_up_by_a_tick(site, news, rou
     site.wait(0.2)
     assert not rounds.called
     site.wait(0.3)
-    assert len(site.do(lambda engine: engine.list_waiting("mail"))) == 1
+    assert len(site.do(lambda engine: engine.list_delayed("mail"))) == 1
 
 
 def test_the_log_shrinks_although_its_first_message_still_waits(site, monkeypatch):
@@ -185,7 +185,7 @@ def test_the_log_shrinks_although_its_first_message_still_waits(site, monkeypatc
     site.wait(7)
     assert sum(segment.end for segment in site.scheduler.partition.log.segments) < 6_000
     site.scheduler.follower.timetable.file.delete()
-    assert [w.id for w in site.do(lambda engine: engine.list_waiting("mail"))] == [site.distant.id]
+    assert [w.id for w in site.do(lambda engine: engine.list_delayed("mail"))] == [site.distant.id]
 
 
 # ---- outbox batches
@@ -207,8 +207,8 @@ def test_a_batch_without_a_reply_arrives_once_and_holds_up_no_other(
         least = 0.099 if earlier - tries[0] < 10.01 else 0.999
         assert least <= later - earlier < (0.25 if earlier - tries[0] < 9.99 else 1.15)
     assert (site.arrived(), site.arrived("other")) == ([1], [3])
-    (count,) = site.do(lambda engine: engine.count_waiting())
-    first, *_ = site.do(lambda engine: engine.list_waiting("mail"))
+    (count,) = site.do(lambda engine: engine.count_delayed())
+    first, *_ = site.do(lambda engine: engine.list_delayed("mail"))
     assert (count.messages, round((count.next_due - first.due).total_seconds(), 1)) == (3, 0)
     deaf.clear()
     site.wait(1.5)
@@ -246,7 +246,7 @@ def test_a_deleted_topic_takes_its_messages_and_its_batch_along(site, monkeypatc
     site.world.nodes[0].kill()
     site.world.nodes[0].start()
     site.wait(2)
-    assert site.do(lambda engine: engine.count_waiting()) == []
+    assert site.do(lambda engine: engine.count_delayed()) == []
     assert [text[:2] for text in caplog.messages if "are dropped" in text] == ["3 "]
 
 
@@ -287,7 +287,7 @@ def test_long_delays_of_a_queue_wait_here_unseen_and_return_once(lost, monkeypat
                 job = await anext(aiter(jobs))
                 nacked[job.payload] = site.world.now
                 await job.nack(5)
-            assert (len(nacked), await engine.count_waiting()) == (30, [])
+            assert (len(nacked), await engine.count_delayed()) == (30, [])
             while nacked:
                 job = await anext(aiter(jobs))
                 assert 5 <= site.world.now - nacked.pop(job.payload) < 9
@@ -340,7 +340,7 @@ def test_a_timetable_that_cannot_be_written_is_reported_and_throttles_writers(si
         with pytest.raises(errors.AegisError, match="faster than they are sorted"):
             site.publish("refused", 0, timeout=1)
         with pytest.raises(errors.AegisError, match="no room"):
-            site.do(lambda engine: engine.count_waiting(timeout=1))
+            site.do(lambda engine: engine.count_delayed(timeout=1))
         (problem,) = site.shard.later._report()
         assert "__later+/0 cannot be written: no room" in problem.pop("why")
         assert problem == {"group": site.scheduler.partition.log_id, "topic": "", "about": "disk"}
@@ -406,7 +406,7 @@ def test_the_timetable_goes_once_its_replica_has_left_the_node(site, tmp_path):
 def test_a_long_list_comes_in_pages(site, monkeypatch):
     monkeypatch.setattr(requests, "PAGE_BYTES", 1)
     site.publish(2, "2h"), site.publish(1, "1h")
-    listed = site.do(lambda engine: engine.list_waiting("mail"))
+    listed = site.do(lambda engine: engine.list_delayed("mail"))
     assert [waiting.message.payload for waiting in listed] == [1, 2, "distant"]
 
 

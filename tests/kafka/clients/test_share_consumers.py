@@ -90,7 +90,7 @@ def test_librdkafka_accepts_releases_and_rejects_and_our_commands_show_it(kafka_
         assert (listed["topic"], listed["name"], listed["parked"]) == ("jobs", "workers", 1)
         assert "rdkafka@127.0.0.1" in aegis("queue describe jobs workers")
         assert "aegis queue describe jobs workers" in aegis("group describe workers")
-        for kind in ("subscription", "group"):
+        for kind in ("queue", "group"):
             assert "1 message is parked" in aegis(f"explain {kind} workers --watch 1ms")
         aegis("queue replay jobs workers")
         replayed, both = [], [first, second]  # the waiting fetch of either may get it

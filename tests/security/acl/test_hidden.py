@@ -75,7 +75,7 @@ async def look_around(engine, bootstrap, logs):
         request = DescribeGroups(partition, (SECRET,))
         assert not (await ask_coordinator(engine.cluster, request, engine.deadline(None))).groups
     await engine.describe_transaction("x")
-    await engine.count_waiting()
+    await engine.count_delayed()
     await gather.topic(engine, look, "t")
     await gather.group(engine, look, "g", 0.1)
     await gather.transaction(engine, look, "x")

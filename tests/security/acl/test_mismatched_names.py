@@ -117,7 +117,7 @@ async def use_tasks(engine, topic, payload):
 async def state_of_denied(engine):
     return (
         [message.offset for message in await engine.history("denied", 100)],
-        [message.id for message in await engine.list_waiting("denied")],
+        [message.id for message in await engine.list_delayed("denied")],
         await engine.list_tasks("denied"),
         await engine.persistent_subscription("denied", "workers").lag(),
     )

@@ -121,7 +121,7 @@ def test_two_users_with_one_producer_id_keep_their_messages_for_later(monkeypatc
         return 7
 
     async def count(engine):
-        return sum(row.messages for row in await engine.count_waiting())
+        return sum(row.messages for row in await engine.count_delayed())
 
     with keyed(nodes=1) as cluster:
         cluster.topics("ann", partitions=1)

@@ -100,7 +100,7 @@ def test_a_producer_cancels_only_its_own_delayed_messages(team):
     assert team.changes("ann") == []
     assert team.does("ann", lambda engine: engine.cancel(allowed))
     assert [entry["operation"] for entry in team.changes("ann")] == ["delete"]
-    assert other in team.aegis("later list t --json")
+    assert other in team.aegis("delayed list t --json")
     assert team.follows_advice("ann", lambda engine: engine.cancel(other), "--allow delete")
     team.aegis("acl add --user ann --deny delete --topic t")
     assert team.follows_advice("ann", lambda engine: engine.cancel(denied), "acl remove")

@@ -119,6 +119,7 @@ def test_views_are_replaced_through_kills_and_restored(shop, tmp_path):
 
         wait_until(is_current, "for the tables")
 
+    assert aegis("view", "plan", *views).count("each changed group") == 2
     with reader(shop):
         with start("--replace") as command:
             command.until_it_says("is running")
@@ -133,7 +134,6 @@ def test_views_are_replaced_through_kills_and_restored(shop, tmp_path):
             assert [each["verdict"] for each in verdicts] == ["equal", "equal"]
             plan = aegis("plan", *words)
             assert ("kept" in plan, "recomputed" in plan) == (True, False), plan
-            assert aegis("view", "plan", *words).count("each changed group") == 2
             command.process.terminate()
             command.process.wait()
         aegis("view", "reset", *views, "--bootstrap=./data", "--yes")
