@@ -156,19 +156,29 @@ class Backup:
     """One backup. Everything here raises `BackupDamaged`, and the errors of its archive.
 
     wanted: its number or name; None: the newest.
+    accepts_lacks: whether it may lack records that remote storage had lost.
 
     Raises `ConfigError` if there is none.
     """
 
-    def __init__(self, archive: Archive, wanted: str | int | None = None) -> None:
+    def __init__(
+        self, archive: Archive, wanted: str | int | None = None, *, accepts_lacks: bool = True
+    ) -> None:
         self.archive = archive
         self._source: ArchiveSource = archive
         self._on_used: Callable[[FrameRun], None] | None = None
         self.name = choose(archive, wanted)[-1]
         with self.checking():
             self.manifest = read_manifest(archive, self.name)
-        for lack in self.manifest.lacks:
-            logger.warning("Backup %s lacks %s.", number_of(self.name), lack)
+        number = number_of(self.name)
+        if (lacks := " and ".join(self.manifest.lacks)) and not accepts_lacks:
+            raise BackupDamaged(
+                f"Backup {number} in {archive} lacks {lacks}. To restore it without them, add"
+                f" `--backup {number}`. {self._advice()}",
+                backup=self.name,
+            )
+        if lacks:
+            logger.warning("Backup %s lacks %s.", number, lacks)
 
     @contextmanager
     def reading(

@@ -154,8 +154,9 @@ def restore(location: str, topic: str | None, **options: Any) -> Output:
 
 
 def _chosen(archive: Archive, options: dict[str, Any]) -> Backup:
-    wanted = options["wanted"]
-    return Backup(archive, newest(archive, options["cluster"]) if wanted is None else wanted)
+    if options["wanted"] is not None:
+        return Backup(archive, options["wanted"])
+    return Backup(archive, newest(archive, options["cluster"]), accepts_lacks=False)
 
 
 @contextmanager

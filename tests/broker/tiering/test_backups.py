@@ -14,6 +14,8 @@ from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.topic import TopicRestore
 from aegis_cluster.backup.verify import verify_backups
 from aegis_cluster.broker.maintenance import retention
+from aegis_cluster.cli import app
+from aegis_cluster.cli.backup import restore as restore_command
 from aegis_cluster.errors import CorruptLog, StorageFailed
 from aegis_cluster.storage.types import StoreLimits
 from aegis_cluster.testing import simulated
@@ -176,7 +178,9 @@ def test_records_that_expire_during_a_backup_are_in_it(cluster):
     assert cluster.numbers("again") == list(range(100))
 
 
-def test_a_missing_object_costs_a_backup_only_the_records_up_to_it_and_says_so(cluster):
+def test_a_missing_object_costs_a_backup_only_the_records_up_to_it_and_says_so(
+    cluster, monkeypatch, tmp_path, capsys
+):
     def restored(name):
         job = TopicRestore(SavedCluster(Backup(archive)), name, f"{name}-again", lambda *_: None)
         cluster.call(job.run, cluster.inner.cluster, 20)
@@ -196,6 +200,13 @@ def test_a_missing_object_costs_a_backup_only_the_records_up_to_it_and_says_so(c
             cluster.call(create_backup, cluster.inner.cluster, archive, timeout_s=20, full=full)
     assert list(verify_backups(archive).values()) == [None, f"it {lacks}", f"it {lacks}"]
     assert whole.name in plan_prune(archive, keep=1).kept
+    monkeypatch.setattr(restore_command, "open_archive", lambda _: archive)
+    command = ["backup", "restore", "backups", "--embedded", "--into", str(tmp_path / "data")]
+    assert app.run(command) == 1
+    said = " ".join(capsys.readouterr().err.split())
+    assert f"{lacks}. To restore it without them, add `--backup 3`." in said
+    assert not (tmp_path / "data").exists()
+    assert app.run([*command, "--backup", "3"]) == 0
     assert restored("local") == list(range(5))
     assert restored(TOPIC) == list(range(lost.end.offset, 20))
     cluster.store.files[lost.name] = content
