@@ -45,6 +45,7 @@ async def api_versions(
     """
     software = f"{request.client_software_name} {request.client_software_version}"
     caller.connection.is_librdkafka = any(name in software for name in LIBRDKAFKA)
+    caller.connection.is_nameless = not request.client_software_name
     apis = [ApiVersionsRequest.api, ProduceRequest.api, *(kind.api for kind in kinds)]
     listed = sorted((api.key, api.versions[0], api.versions[-1]) for api in apis)
     response = ApiVersionsResponse(api_keys=[ApiVersion(*row) for row in listed])

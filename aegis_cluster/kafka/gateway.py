@@ -78,6 +78,8 @@ class Peer:
     refusal: str = ""
     """Why the connection ends once its requests are answered; "": it does not."""
     is_librdkafka: bool = False
+    is_nameless: bool = False
+    """Whether it has asked for the versions without naming its software."""
     failed_searches: int = 0
     """The number of this client's requests in a row that have found no coordinator."""
     guesses: int = 0

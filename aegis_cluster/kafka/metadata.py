@@ -140,7 +140,10 @@ def _lacks_leader(topic: MetadataResponseTopic) -> bool:
 
 
 def _close_after_response(caller: Caller, why: str) -> None:
-    caller.connection.refusal = f"{why}, so the client should ask another broker."
+    """aiokafka and KafkaJS name no software. They ask a random broker anyway, and a closed
+    connection would end a transactional producer of aiokafka for good."""
+    if not caller.connection.is_nameless:
+        caller.connection.refusal = f"{why}, so the client should ask another broker."
 
 
 def _rack(gateway: Gateway, node: NodeId) -> str | None:

@@ -405,8 +405,8 @@ _BROKERS: Final = (
         "a broker that finds no coordinator three times, or is cut off and knows no leader",
         "Names another broker to librdkafka, so that it asks there, and closes its connection only"
         " if it names an unknown topic. After 3 s of a cut, it closes the connections of other"
-        " clients once it has answered, names another broker as the controller, and answers"
-        " `LEADER_NOT_AVAILABLE` for unknown topics.",
+        " clients that name their software (not aiokafka or KafkaJS) once it has answered, names"
+        " another broker as the controller, and answers `LEADER_NOT_AVAILABLE` for unknown topics.",
         "Only answers.",
     ),
     Difference(

@@ -198,12 +198,13 @@ def test_librdkafka_hears_of_a_cut_off_broker_until_it_has_forgotten_its_coordin
         world.run(main())
 
 
-@pytest.mark.parametrize("software", ["librdkafka", "apache-kafka-java"])
+@pytest.mark.parametrize("software", ["librdkafka", "apache-kafka-java", ""])
 @pytest.mark.parametrize(
     "question", [MetadataRequest(None), FindCoordinatorRequest(coordinator_keys=["billing"])]
 )
 def test_a_cut_off_broker_sends_clients_away(question, software):
-    """librdkafka must keep its connection: if it loses its last one, its transactions hang."""
+    """librdkafka must keep its connection: if it loses its last one, its transactions hang.
+    So must aiokafka, which names no software, or its producer fails for good."""
 
     async def named_brokers(line):
         named = set()
@@ -227,6 +228,8 @@ def test_a_cut_off_broker_sends_clients_away(question, software):
             await asyncio.sleep(NOTICED_S)
             if software == "librdkafka":
                 assert await named_brokers(line) >= {1, 2}
+            elif not software:
+                assert -1 in await named_brokers(line)
             else:
                 with pytest.raises((ConnectionError, EOFError)):
                     await named_brokers(line)
