@@ -1,8 +1,8 @@
 """Keys in runs with real processes: every second seed has them, as clusters of several machines do.
 
-The idea: with keys, libzmq carries every link; without them, our own ZMTP does. So both need runs
-with faults. A run names the client's key in the environment, as an operator would, where its
-engines, commands and client processes of any release find it.
+Keys change how links begin and what they cost, so both kinds need runs with faults. A run names the
+client's key in the environment, as an operator would, where its engines, commands and client
+processes of any release find it.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ FEATURES = {
     "the whole application": "application/test_short_seed",
     "Raft": "raft/test_paper raft/test_membership raft/test_replication raft/test_scripts",
     "storage": "storage/test_store storage/test_log storage/test_damage storage/test_formats",
-    "protocol": "wire/test_frame wire/test_golden wire/test_payload network/test_zmtp",
+    "protocol": "wire/test_frame wire/test_golden wire/test_payload client/test_sockets",
     "topics": "cluster/test_controller broker/test_metadata test_config",
     "publishing and reading": "engine/test_publishing client/test_retries",
     "embedded and blocking": "engine/test_sync engine/test_directories",

@@ -164,7 +164,6 @@ CORES = (
     "kafka/security/sasl_mechanisms.py",
     "kafka/messages/*.py",
     "kafka/records/single_batch.py",
-    "network/zmtp.py",
     "stream/aggregates.py",
     "stream/common/columns.py",
     "stream/deployments/deployment.py",

@@ -29,9 +29,7 @@ class SocketWatcher(Protocol):
     """The calls of an event loop that watch sockets."""
 
     def add_reader(self, descriptor: int, callback: Callable[[], object], /) -> None: ...
-    def add_writer(self, descriptor: int, callback: Callable[[], object], /) -> None: ...
     def remove_reader(self, descriptor: int, /) -> object: ...
-    def remove_writer(self, descriptor: int, /) -> object: ...
 
 
 class ThreadWatcher:
@@ -40,30 +38,21 @@ class ThreadWatcher:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._readers: Callbacks = {}
-        self._writers: Callbacks = {}
         self._changing = threading.Lock()
         self._wakeup: socket.socket | None = None
         """Wakes the thread; None: there is none."""
 
     def add_reader(self, descriptor: int, callback: Callable[[], object], /) -> None:
-        self._change(self._readers, descriptor, callback)
-
-    def add_writer(self, descriptor: int, callback: Callable[[], object], /) -> None:
-        self._change(self._writers, descriptor, callback)
+        self._change(descriptor, callback)
 
     def remove_reader(self, descriptor: int, /) -> None:
-        self._change(self._readers, descriptor, None)
+        self._change(descriptor, None)
 
-    def remove_writer(self, descriptor: int, /) -> None:
-        self._change(self._writers, descriptor, None)
-
-    def _change(
-        self, callbacks: Callbacks, descriptor: int, callback: Callable[[], object] | None
-    ) -> None:
+    def _change(self, descriptor: int, callback: Callable[[], object] | None) -> None:
         with self._changing:
             if callback is not None:
-                callbacks[descriptor] = callback
-            elif callbacks.pop(descriptor, None) is None:
+                self._readers[descriptor] = callback
+            elif self._readers.pop(descriptor, None) is None:
                 return
             if self._wakeup is None:
                 self._wakeup, wakeup_reader = socket.socketpair()
@@ -81,34 +70,29 @@ class ThreadWatcher:
             while True:
                 with self._changing:
                     readers = dict(self._readers)
-                    writers = dict(self._writers)
-                    if not (readers or writers) or self._loop.is_closed():
+                    if not readers or self._loop.is_closed():
                         self._wakeup = None
                         return
-                self._turn(wakeup_reader, readers, writers)
+                self._turn(wakeup_reader, readers)
 
-    def _turn(self, wakeup_reader: socket.socket, readers: Callbacks, writers: Callbacks) -> None:
-        try:  # Windows reports a connection that could not be opened in the third list
-            readable, writable, failed = select.select(
-                [wakeup_reader.fileno(), *readers], [*writers], [*writers], _LOOK_S
-            )
+    def _turn(self, wakeup_reader: socket.socket, readers: Callbacks) -> None:
+        try:
+            readable, _, _ = select.select([wakeup_reader.fileno(), *readers], [], [], _LOOK_S)
         except OSError:  # a socket was removed and closed meanwhile
             time.sleep(_RETRY_S)
             return
         if wakeup_reader.fileno() in readable:
             readable.remove(wakeup_reader.fileno())
             wakeup_reader.recv(4_096)
-        due = [(self._readers, ready, readers[ready]) for ready in readable]
-        due += [(self._writers, ready, writers[ready]) for ready in {*writable, *failed}]
-        if not due:
+        if not readable:
             return
         called = threading.Event()
 
         def call() -> None:
             try:
-                for callbacks, descriptor, callback in due:
-                    if callbacks.get(descriptor) is callback:
-                        callback()
+                for ready in readable:
+                    if self._readers.get(ready) is readers[ready]:
+                        readers[ready]()
             finally:
                 called.set()
 

@@ -13,7 +13,6 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.host import system
-from aegis_cluster.network.plain_link import FRAMES_PER_CALL
 
 if TYPE_CHECKING:
     import asyncio
@@ -56,7 +55,9 @@ class ResponseWriter:
         # The descriptor of a closed transport may be that of another connection.
         while chunks and not transport.is_closing() and not transport.get_write_buffer_size():
             try:
-                sent = system.write_parts(self._descriptor, list(islice(chunks, FRAMES_PER_CALL)))
+                sent = system.write_parts(
+                    self._descriptor, list(islice(chunks, system.PARTS_PER_WRITE))
+                )
             except OSError:  # the transport finds out whether the socket is full or broken
                 byte = bytes(chunks[0][:1])
                 transport.write(byte)

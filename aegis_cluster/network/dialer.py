@@ -1,47 +1,31 @@
 """Outgoing connections (links) of nodes and clients, which reconnect after every failure.
 
-The idea: a `LinkSocket` or `PlainLink` serves one connection, and a `Dialer` opens one after the
-other, with the next CURVE key or IP address where the last one did not fit. Their owner has its own
-loop. It sends and receives on the socket itself, so that messages pass through no other layer.
+A `LinkSocket` serves one connection, and a `Dialer` opens one after the other, with the next CURVE
+key or IP address where the last one did not fit. Their owner has its own loop. It sends and
+receives on the socket itself, so that messages pass through no other layer.
 
-The rule it protects: nothing that was queued for one connection is sent on the next, because each
-connection has a new socket. With `IMMEDIATE`, nothing is queued before it is connected.
+Nothing that was queued for one connection is sent on the next, because each connection
+has a new socket. With `IMMEDIATE`, nothing is queued before it is connected.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+import zmq
 
 from aegis_cluster.network.host_name import HostName
-from aegis_cluster.security.handshakes import (
-    UNREACHABLE,
-    Handshakes,
-)
+from aegis_cluster.network.link_socket import CONNECTED, LOST, LinkSocket
+from aegis_cluster.security.handshakes import UNREACHABLE, Handshakes
 
 if TYPE_CHECKING:
     from aegis_cluster.security.keys import LinkKeys
 
-CONNECTED: Final = 0x1000
-LOST: Final = 0x0200
-"""The numbers of libzmq's events; links without keys do not import it."""
 LOOK_UP_S: Final = 2.0
 """Seconds between two look-ups of a host name without a connection."""
 
-
-class Connecting(Protocol):
-    """A connection that a `Dialer` opens: a `LinkSocket`, or a `PlainLink`."""
-
-    silent_ms: int
-
-    def events(self, now: float) -> Iterable[int]:
-        """Return `CONNECTED`, `LOST`, or how an attempt has failed."""
-
-    def close(self) -> None: ...
-
-
-S = TypeVar("S", bound=Connecting)
+S = TypeVar("S", bound=LinkSocket)
 
 
 class Dialer(Generic[S]):
@@ -91,7 +75,7 @@ class Dialer(Generic[S]):
         if self._address is not None:
             try:
                 self.socket = self._open_socket(self._address, self.handshakes)
-            except _opening_errors():  # this process has too many open files
+            except (OSError, zmq.ZMQError):  # this process has too many open files
                 self.refused(UNREACHABLE, now)
 
     def follow(self, now: float) -> float | None:
@@ -142,8 +126,3 @@ class Dialer(Generic[S]):
                     yield True
                 else:
                     self.refused(event, now)
-
-
-def _opening_errors() -> tuple[type[Exception], ...]:
-    zmq = sys.modules.get("zmq")  # without it, no socket can have raised its error
-    return (OSError,) if zmq is None else (OSError, zmq.ZMQError)

@@ -30,7 +30,6 @@ from aegis_cluster.limits import (
 from aegis_cluster.network.closing import end_connections
 from aegis_cluster.network.tcp_info import TcpConnection
 from aegis_cluster.network.zeromq import has_input
-from aegis_cluster.network.zmtp import PART_OVERHEAD_BYTES
 
 _SRCFD: Final = int(zmq.SRCFD)
 _SHORT_FRAME: Final = 255
@@ -43,6 +42,8 @@ _HEARTBEATS_BYTES_PER_S: Final = 512
 """The most bytes of pings and pongs. ZeroMQ handles these itself, so the listener never gets
 them."""
 _MANY_PARTS: Final = 256
+_PART_OVERHEAD_BYTES: Final = 100
+"""The memory that a part takes besides its bytes. It matters for many small parts."""
 SILENT_S: Final = 1.0
 """A connection without any byte for this time is silent. Both ends ping several times a second."""
 _REVIVAL_S: Final = 2.0
@@ -291,7 +292,7 @@ class FloodGuard:
             connection.taken = received
             connection.heartbeats = 0
         if connection.parts >= _MANY_PARTS:
-            ahead += ahead * connection.parts * PART_OVERHEAD_BYTES // connection.part_bytes
+            ahead += ahead * connection.parts * _PART_OVERHEAD_BYTES // connection.part_bytes
         connection.ahead = ahead
         connection.parts = connection.part_bytes = 0
         return True

@@ -1,4 +1,4 @@
-"""The limits that all links (connections) have, with or without libzmq."""
+"""The limits that all links (connections) have."""
 
 from __future__ import annotations
 

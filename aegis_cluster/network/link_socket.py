@@ -1,4 +1,4 @@
-"""One outgoing connection through libzmq, for encrypted (CURVE) and in-process links."""
+"""One outgoing connection, and the events of its life."""
 
 from __future__ import annotations
 
@@ -10,19 +10,22 @@ from zmq.utils.monitor import recv_monitor_message
 
 from aegis_cluster.limits import LINK_TIMEOUT_MS_DEFAULT
 from aegis_cluster.network import closing
-from aegis_cluster.network.dialer import CONNECTED, LOST
 from aegis_cluster.network.link_limits import HANDSHAKE_MS, HEARTBEAT_MS, PART_BYTES_MAX
 from aegis_cluster.network.tcp_info import PeerLiveness, TcpConnection
 from aegis_cluster.network.zeromq import has_input, new_socket
 from aegis_cluster.security.handshakes import (
+    FAILED_AUTH,
     FAILED_EVENTS,
+    FAILED_NO_DETAIL,
     UNANSWERED,
     UNDECIDED,
     UNDECIDED_STATUS,
     Handshakes,
 )
 
-_FAILED: Final = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+CONNECTED: Final = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
+LOST: Final = int(zmq.EVENT_DISCONNECTED)
+_EVENTS: Final = zmq.EVENT_CONNECTED | CONNECTED | LOST | FAILED_EVENTS
 UNANSWERED_S: Final = HANDSHAKE_MS / 2_000
 """A wrong key is refused at once. A handshake that fails after this time has had no answer."""
 _OPTIONS: Final = {
@@ -64,9 +67,12 @@ class LinkSocket:
         if routing_id:
             self.socket.set(zmq.ROUTING_ID, routing_id)
         handshakes.apply(self.socket)
-        self.monitor: zmq.Socket[bytes] = self.socket.get_monitor_socket(
-            zmq.EVENT_CONNECTED | CONNECTED | LOST | FAILED_EVENTS
-        )
+        try:
+            monitor = self.socket.get_monitor_socket(_EVENTS)
+        except zmq.ZMQError:  # this process has too many open files
+            self.socket.close(0)
+            raise
+        self.monitor: zmq.Socket[bytes] = monitor
         """Readable when `events` has something to report."""
         self.monitor.set(zmq.LINGER, 0)
         self.pulse: PeerLiveness | None = None
@@ -76,6 +82,7 @@ class LinkSocket:
         self._connections: dict[int, TcpConnection] = {}
         self._handshake_since = 0.0
         """When the handshake has begun."""
+        self._has_connected = False
         self.socket.connect(address)
 
     def events(self, now: float) -> Iterator[int]:
@@ -83,27 +90,33 @@ class LinkSocket:
         `FAILED_EVENTS`. The socket is of no use after any but the first."""
         while not self.monitor.closed and has_input(self.monitor):
             news = recv_monitor_message(self.monitor)
-            closing.follow(self._connections, news["event"], news["value"])
-            if news["event"] == zmq.EVENT_CONNECTED:
-                self.pulse = PeerLiveness(news["value"])
+            event, value = news["event"], news["value"]
+            closing.follow(self._connections, event, value)
+            if event == zmq.EVENT_CONNECTED:
+                self.pulse = PeerLiveness(value)
                 self._handshake_since = now
                 self.due = now + HANDSHAKE_MS / 1_000
-                continue
-            if news["event"] == CONNECTED:
+            elif event == CONNECTED:
+                self._has_connected = True
                 self.due = now
-            if (
-                news["event"] == zmq.EVENT_HANDSHAKE_FAILED_AUTH
-                and news["value"] == UNDECIDED_STATUS
-            ):
-                yield UNDECIDED  # the server cannot check the key yet
-                continue
-            is_late = self.pulse is not None and now >= self._handshake_since + UNANSWERED_S
-            yield UNANSWERED if is_late and news["event"] == _FAILED else news["event"]
+                yield CONNECTED
+            else:
+                yield LOST if self._has_connected else self._failure(event, value, now)
         if self.pulse is not None and now >= self.due:
             left_ms = self.pulse.left_ms(self.silent_ms)
             self.due = now + left_ms / 1_000
             if left_ms == 0:
-                yield LOST
+                yield LOST if self._has_connected else UNANSWERED
+
+    def _failure(self, event: int, value: int, now: float) -> int:
+        """Tell how a handshake has failed. If the other end speaks another protocol, libzmq reports
+        only the end of the connection."""
+        if event == FAILED_AUTH and value == UNDECIDED_STATUS:
+            return UNDECIDED  # the server cannot check the key yet
+        if event not in (FAILED_NO_DETAIL, LOST):
+            return event
+        is_late = self.pulse is not None and now >= self._handshake_since + UNANSWERED_S
+        return UNANSWERED if is_late else FAILED_NO_DETAIL
 
     def close(self) -> None:
         """Close the socket, and drop what waits in it."""

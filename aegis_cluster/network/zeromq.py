@@ -36,6 +36,7 @@ FRAMING_BYTES: Final = 64
 COPY_BYTES: Final = 64 * KIB
 """Smaller parts are cheaper to copy than to track."""
 _HIGH_WATER_MESSAGES: Final = 1_000
+_NO_KEYS_DOMAIN: Final = b"no keys"
 _SOCKETS_PER_LINK: Final = 3
 """Each link has its own socket and both ends of its monitor."""
 
@@ -81,10 +82,13 @@ def new_socket(
         (zmq.IPV6, int(":" in (host_of(endpoint) or ""))),
     ):
         socket.set(option, value)
+    # Without a domain, libzmq takes the bytes of any other protocol for ZMTP 1.0, which has no
+    # greeting. A domain alone asks for no authentication.
+    socket.set(zmq.ZAP_DOMAIN, _NO_KEYS_DOMAIN)
     return socket
 
 
-def listen(
+def new_listener(
     context: zmq.Context[zmq.Socket[bytes]],
     endpoint: str,
     part_bytes_max: int,
@@ -94,7 +98,8 @@ def listen(
     stall_ms: int = STALL_MS,
     heartbeat_ms: int = HEARTBEAT_MS,
 ) -> zmq.Socket[bytes]:
-    """Bind a ROUTER. Raises `ConfigError` if the address cannot be bound.
+    """Create a ROUTER for this endpoint. Start its monitor before `bind`, because a connection
+    that is accepted earlier is never reported.
 
     keys: accept only connections whose key the `Authenticator` accepts for this domain; None:
         accept all connections, without encryption.
@@ -111,21 +116,19 @@ def listen(
         socket.set(zmq.ZAP_DOMAIN, domain.encode())
         # Without this option, ZeroMQ accepts every connection while no handler answers.
         socket.set(zmq.ZAP_ENFORCE_DOMAIN, 1)
-    try:
-        socket.bind(endpoint)
-    except zmq.ZMQError as error:
-        socket.close(0)
-        raise cannot_bind(endpoint, str(error)) from error
     return socket
 
 
-def cannot_bind(endpoint: str, why: str) -> ConfigError:
-    """Return the error for a listener's address that cannot be used."""
-    return ConfigError(
-        f"The address {endpoint} cannot be bound: {why}. Is another cluster running on these"
-        " ports? Choose another base_port.",
-        endpoint=endpoint,
-    )
+def bind(socket: zmq.Socket[bytes], endpoint: str) -> None:
+    """Let a listener accept connections. Raises `ConfigError` if the address cannot be bound."""
+    try:
+        socket.bind(endpoint)
+    except zmq.ZMQError as error:
+        raise ConfigError(
+            f"The address {endpoint} cannot be bound: {error}. Is another cluster running on these"
+            " ports? Choose another base_port.",
+            endpoint=endpoint,
+        ) from error
 
 
 def send_parts(

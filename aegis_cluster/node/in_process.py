@@ -25,8 +25,8 @@ import zmq
 
 from aegis_cluster import versions
 from aegis_cluster.broker.loop import READ, monotonic_ms
+from aegis_cluster.broker.network.sockets import Sockets
 from aegis_cluster.broker.network.transport import Listener
-from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.cluster.controller import register_node
 from aegis_cluster.config import NodeAddress, control_endpoint
 from aegis_cluster.errors import ConfigError, CorruptLog, InvariantBroken, NotReady, StorageFailed
@@ -225,7 +225,7 @@ class InProcessNode:
         with ExitStack() as stack:
             stack.callback(self._started.set)
             try:
-                sockets = ZeroMQSockets(endpoints, context=self.context)
+                sockets = Sockets(endpoints, context=self.context)
                 if self._listens_also is not None:
                     sockets.listen_also(Listener.CONTROL, self._listens_also.control)
                     sockets.listen_also(Listener.DATA, self._listens_also.data)

@@ -26,18 +26,16 @@ from aegis_cluster.broker.context import ShardContext, Timeouts
 from aegis_cluster.broker.disk_rollback import DiskRolledBack
 from aegis_cluster.broker.loop import CHECKPOINT, COMPACT, READ, SYNC, ShardLoop, monotonic_ms
 from aegis_cluster.broker.metadata.removal import NodeRemoved
-from aegis_cluster.broker.network.plain_sockets import PlainSockets
+from aegis_cluster.broker.network.sockets import Sockets
 from aegis_cluster.broker.network.supervisor_channel import SupervisorChannel
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.workers import Workers
-from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.config import control_endpoint, data_endpoint, peers_endpoint
 from aegis_cluster.errors import AegisError, ConfigError, Refused, StorageFailed
 from aegis_cluster.host import system
 from aegis_cluster.host.child_log import log_to_parent
 from aegis_cluster.ids import ShardId
 from aegis_cluster.limits import TAIL_CACHE_BYTES
-from aegis_cluster.network.plain_link import is_plain
 from aegis_cluster.network.shard_board import ShardHeartbeats
 from aegis_cluster.node.compaction_child import ChildCompactor
 from aegis_cluster.node.diagnostics import node_diagnostics
@@ -65,7 +63,6 @@ from aegis_cluster.wire import descriptions
 
 if TYPE_CHECKING:
     from aegis_cluster.archives.archive import Archive
-    from aegis_cluster.broker.network.sockets import Sockets
     from aegis_cluster.node.directory.identity import Identity
     from aegis_cluster.wire.messages.records import AskView, LeaseAction, LeaseState, View
 
@@ -229,12 +226,8 @@ def run(
         Listener.CONTROL: control_endpoint(host, port, shard),
         Listener.DATA: data_endpoint(host, port, shard),
     }
-    sockets: Sockets = (
-        PlainSockets(endpoints, insecure=config.insecure)
-        if is_plain(endpoints[Listener.DATA], keys)
-        else ZeroMQSockets(
-            endpoints, keys=keys, insecure=config.insecure, memory_share=config.memory_share
-        )
+    sockets = Sockets(
+        endpoints, keys=keys, insecure=config.insecure, memory_share=config.memory_share
     )
     stack = ExitStack()  # after an error, the process ends at once and closes nothing
     loop, _ = open_shard(stack, config, identity, shard, boot_id, sockets, supervisor=supervisor)

@@ -13,21 +13,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+import zmq
+
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.config import host_of, is_loopback
 
 if TYPE_CHECKING:
-    import zmq
-
     from aegis_cluster.security.keys import KeyPair, LinkKeys, PublicKey
 
-# These are the numbers of libzmq's events; links without keys do not import it.
-FAILED_NO_DETAIL: Final = 0x0800
-FAILED_PROTOCOL: Final = 0x2000
-FAILED_AUTH: Final = 0x4000
+FAILED_NO_DETAIL: Final = int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
+FAILED_PROTOCOL: Final = int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
+FAILED_AUTH: Final = int(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
 FAILED_EVENTS: Final = FAILED_NO_DETAIL | FAILED_PROTOCOL | FAILED_AUTH
-UNREACHABLE: Final = 0x0004
-"""Nothing answers at the address."""
+UNREACHABLE: Final = -3
+"""No socket could be opened."""
 UNANSWERED: Final = -1
 """Something accepts connections at the address, and does not finish the handshake: a process that
 is stopped or stuck. That says nothing about keys."""
@@ -38,7 +37,7 @@ UNDECIDED_STATUS: Final = 500
 error", ZeroMQ would not answer the client.
 """
 BACKOFF: Final = Backoff(0.05, 0.5)
-"""The pauses between attempts at an address where nothing answers."""
+"""The pauses between attempts to open a socket."""
 NEXT_KEY_S: Final = 0.01
 REST_S: Final = 0.5
 """Seconds before the next attempt at an address where no trusted key fits, or that refuses our
@@ -57,8 +56,6 @@ def needs_keys(endpoint: str) -> bool:
 
 def connect_with(socket: zmq.Socket[bytes], key_pair: KeyPair, server: PublicKey) -> None:
     """Connect only to a process that has the secret key of `server`. Call this before `connect`."""
-    import zmq
-
     socket.set(zmq.CURVE_PUBLICKEY, key_pair.public.encode())
     socket.set(zmq.CURVE_SECRETKEY, key_pair.secret.encode())
     socket.set(zmq.CURVE_SERVERKEY, server.encode())
@@ -85,6 +82,8 @@ class Handshakes:
         """How often the other end has refused a pair since the last success; it selects the
         next."""
         self._failures = 0
+        self._only_one_has_keys = False
+        """Not every failed handshake shows this, so it is remembered."""
 
     def apply(self, socket: zmq.Socket[bytes]) -> None:
         """Set up a socket for the next attempt."""
@@ -103,6 +102,13 @@ class Handshakes:
         self.rest_s = 0.0
         self._pauses.reset()
         self._failures = self._refusals = 0
+        self._only_one_has_keys = False
+
+    def compare(self, *, other_has_keys: bool) -> None:
+        """Note whether the other end has keys, as found in another way than by a handshake."""
+        if other_has_keys == (self._keys is None):
+            self._only_one_has_keys = True
+            self.problem = self._mismatch(0)
 
     def failed(self, event: int) -> None:
         """Note that an attempt has failed: set the reason, and choose the next key.
@@ -125,9 +131,9 @@ class Handshakes:
         if event in (FAILED_AUTH, UNDECIDED) and self._keys is not None:
             self._refused(self._keys)
             return
-        if self._keys is None and event == FAILED_NO_DETAIL:
-            # The other end has closed the connection: a process that ends, or a proxy. A node that
-            # needs keys causes another event.
+        self._only_one_has_keys |= event == FAILED_PROTOCOL
+        if self._keys is None and not self._only_one_has_keys:
+            # The other end has closed the connection: a process that ends, or a proxy.
             self.rest_s = NEXT_KEY_S
             return
         if self._keys is not None:
@@ -136,7 +142,7 @@ class Handshakes:
         self._next += 1
         self.rest_s = REST_S if self._failures % count == 0 else NEXT_KEY_S
         if self._failures >= ROUNDS_BEFORE_REPORT * count:
-            self.problem = self._mismatch(event, count)
+            self.problem = self._mismatch(count)
 
     def _refused(self, keys: LinkKeys) -> None:
         self._refusals += 1
@@ -151,13 +157,13 @@ class Handshakes:
             f" ({keys.own.name}). {advice}"
         )
 
-    def _mismatch(self, event: int, count: int) -> str:
+    def _mismatch(self, count: int) -> str:
         if self._keys is None:
             return (
                 f"The node at {self._endpoint} does not take links without keys, and"
                 f" {self._who} has none: give it a key pair and the node's public key."
             )
-        if event == FAILED_PROTOCOL:
+        if self._only_one_has_keys:
             return (
                 f"The node at {self._endpoint} speaks without keys, and {self._who}, which has"
                 " keys, does not: give keys to the node, or take them away here."

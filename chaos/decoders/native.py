@@ -26,7 +26,6 @@ from aegis_cluster.errors import ConfigError, Corruption, PeerViolation, Refused
 from aegis_cluster.event import Event
 from aegis_cluster.event.codec import from_record, to_rows
 from aegis_cluster.ids import LogId, LogIndex, Member, NodeId, RecordOffset, Term
-from aegis_cluster.network import zmtp
 from aegis_cluster.node.directory.identity import IDENTITY_NAME, read_identity
 from aegis_cluster.node.view import frames as view_frames
 from aegis_cluster.node.view.no_pickle import MsgpackForPickle
@@ -159,18 +158,6 @@ def _all_frames(data: bytes) -> None:
         check_frame(LogId(1), data, position, previous_chain=None)
 
 
-def _zmtp(kind: bytes) -> Callable[[bytes], Any]:
-    def decode(data: bytes) -> None:
-        whole, cut = zmtp.Zmtp(kind, 1 << 20), zmtp.Zmtp(kind, 1 << 20)
-        step = 1 + len(data) // 23
-        chunks = [
-            message for at in range(0, len(data), step) for message in cut.receive(data[at:][:step])
-        ]
-        assert whole.receive(data) == chunks, "it matters how the bytes are cut"
-
-    return decode
-
-
 def _message(data: bytes) -> None:
     """Read fields as each kind of request and reply."""
     fields = decode_fields(data)
@@ -213,14 +200,6 @@ PACKAGE: Final = SnapshotTransferHeader(
     Membership((MEMBER,)),
 )
 MESSAGES: Final = [kind for kind in _kinds(base.Message) if kind.__struct_fields__]
-ZMTP: Final = b"".join(
-    [
-        zmtp.GREETING,
-        zmtp.command(b"READY", b"\x0bSocket-Type\0\0\0\x06DEALER\x08Identity\0\0\0\x01a"),
-        *zmtp.encode([b"", b"short", bytes(300)])[0],
-        zmtp.PING,
-    ]
-)
 MARKER: Final = markers.encode_marker(markers.Marker(7, 1, True, 2), 1)
 
 
@@ -384,10 +363,6 @@ DECODERS: Final[dict[str, Decoder]] = {
     "layout": Decoder(
         _on_disk("layout", read_layout), (*FILE, ConfigError), [], checked(LAYOUT_KIND, 2)
     ),
-    "ZMTP from a client": Decoder(
-        _zmtp(zmtp.ROUTER), (), [ZMTP, ZMTP + b"".join(zmtp.encode([bytes(70_000)])[0])]
-    ),
-    "ZMTP from a node": Decoder(_zmtp(zmtp.DEALER), (), [ZMTP]),
     "messages": Decoder(_message, WIRE, [], lambda rng: bytes(msgpack.packb([value(rng)] * 3))),
     "frame of the view": Decoder(
         lambda data: view_frames.decode(data, "c"), WIRE, [msgpack.packb(VIEW)], packed(VIEW)

@@ -81,7 +81,8 @@ def install(party: str, *, shard: Collection[str] = ()) -> None:
 
 
 def _redirect(detours: Mapping[str, str]) -> None:
-    """Send every connection of this process through its detour, with and without libzmq."""
+    """Send every connection of this process through its detour. Release 0.7 uses no libzmq for
+    links without keys."""
     by_zeromq, plainly = zmq.Socket.connect, socket.socket.connect_ex
 
     def connect(self: zmq.Socket[Any], address: str) -> Any:

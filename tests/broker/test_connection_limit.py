@@ -7,9 +7,8 @@ from contextlib import ExitStack
 import pytest
 import zmq
 
-from aegis_cluster.broker.network.plain_sockets import PlainSockets
+from aegis_cluster.broker.network.sockets import Sockets
 from aegis_cluster.broker.network.transport import Listener
-from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.errors import Unavailable
 from aegis_cluster.storage.files.descriptors import CONNECTIONS_MIN, SPARE, Descriptors
 from aegis_cluster.testing.simulator.disk import SimulatedDisk
@@ -19,8 +18,7 @@ from tests.waiting import wait_until
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [PlainSockets, ZeroMQSockets])
-def test_a_client_too_many_learns_why_and_served_when_another_has_left(kind, caplog):
+def test_a_client_too_many_learns_why_and_served_when_another_has_left(caplog):
     disk = SimulatedDisk()
     disk.open_files_max = SPARE
     count = Descriptors(disk, lambda: 0, lambda: 0)
@@ -50,7 +48,7 @@ def test_a_client_too_many_learns_why_and_served_when_another_has_left(kind, cap
 
     with ExitStack() as stack:
         context = stack.enter_context(zmq.Context())
-        sockets = kind(dict.fromkeys(Listener, "tcp://127.0.0.1:*"))
+        sockets = Sockets(dict.fromkeys(Listener, "tcp://127.0.0.1:*"))
         stack.callback(sockets.close)
         sockets.count_in(count)
         served = [connect(b"%d" % number) for number in range(CONNECTIONS_MIN)]

@@ -19,11 +19,10 @@ from typing import TYPE_CHECKING
 import pytest
 import zmq
 
-from aegis_cluster.broker.network.plain_sockets import PlainSockets
+from aegis_cluster.broker.network.sockets import Sockets
 from aegis_cluster.broker.network.transport import Listener
-from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.limits import KIB, MIB
-from aegis_cluster.network import flood_guard, zmtp
+from aegis_cluster.network import flood_guard
 from aegis_cluster.security.handshakes import connect_with
 from aegis_cluster.security.keys import KeyList, NodeKeys, new_pair, write_public
 from chaos.age.memory import held_bytes
@@ -33,18 +32,16 @@ from tests.waiting import WAIT_MAX_S, wait_until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from aegis_cluster.broker.network.sockets import Sockets
 
 ROOT = Path(__file__).parents[2]
 BOUND = 4 * MIB
 
 
-@pytest.fixture(params=[ZeroMQSockets, PlainSockets])
-def shard(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sockets]:
+@pytest.fixture
+def shard(monkeypatch: pytest.MonkeyPatch) -> Iterator[Sockets]:
     monkeypatch.setattr(flood_guard, "READ_AHEAD_BYTES_MAX", BOUND)
     monkeypatch.setattr(flood_guard, "READ_AHEAD_BYTES_TOTAL_MAX", 2 * BOUND)
-    monkeypatch.setattr(zmtp, "READ_AHEAD_BYTES_MAX", BOUND)
-    sockets = request.param({Listener.DATA: "tcp://127.0.0.1:*"})
+    sockets = Sockets({Listener.DATA: "tcp://127.0.0.1:*"})
     yield sockets
     sockets.close()
 
@@ -91,8 +88,6 @@ TINY = b"\x00\x01x" * 20_000
 
 @pytest.mark.parametrize("chunk", [ENDLESS, TINY], ids=["a message without end", "tiny messages"])
 def test_a_client_that_is_too_far_ahead_does_no_harm(shard: Sockets, chunk: bytes) -> None:
-    """It is cut, unless its messages can wait in its own machine."""
-    can_wait = isinstance(shard, PlainSockets) and chunk is TINY
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     honest = context.socket(zmq.DEALER)
     honest.connect(shard.address(Listener.DATA))
@@ -107,7 +102,7 @@ def test_a_client_that_is_too_far_ahead_does_no_harm(shard: Sockets, chunk: byte
         while not reported and time.monotonic() < until and taken < 200_000:
             found, reported = turn(shard, limit=64)
             taken += len(found)
-        assert bool(reported) is not can_wait
+        assert reported
         assert all("was cut" in line for line in reported)
         heard: list[bytes] = []
         honest.send(b"honest")
@@ -169,7 +164,7 @@ def test_received_bytes_are_counted_exactly(tmp_path: Path, *, keys: bool) -> No
         (tmp_path / accepted).mkdir()
     write_public(second, tmp_path / "clients" / "two.pub")
     lists = (KeyList(tmp_path / "peers"), KeyList(tmp_path / "clients"))
-    shard = ZeroMQSockets(
+    shard = Sockets(
         {Listener.DATA: "tcp://127.0.0.1:*"},
         keys=NodeKeys(first, peers=lists[0], clients=lists[1]) if keys else None,
     )
@@ -204,7 +199,7 @@ def test_received_bytes_are_counted_exactly(tmp_path: Path, *, keys: bool) -> No
 
 def test_a_backlog_that_was_taken_for_heartbeats_leaves_no_lasting_error() -> None:
     """Its bytes count twice, but only until the next check."""
-    shard = ZeroMQSockets({Listener.DATA: "tcp://127.0.0.1:*"})
+    shard = Sockets({Listener.DATA: "tcp://127.0.0.1:*"})
     guard = shard._watched[Listener.DATA].read_ahead
 
     def takes_one() -> bool:
@@ -225,11 +220,11 @@ def test_a_backlog_that_was_taken_for_heartbeats_leaves_no_lasting_error() -> No
 BREAKS = """
 import socket, struct, time
 from aegis_cluster.broker.network.transport import Listener
-from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
+from aegis_cluster.broker.network.sockets import Sockets
 from chaos.hostile import greet
 
 hangs_at = time.monotonic() + 40
-shard = ZeroMQSockets({Listener.DATA: "tcp://127.0.0.1:*"})
+shard = Sockets({Listener.DATA: "tcp://127.0.0.1:*"})
 host, port = shard.address(Listener.DATA).removeprefix("tcp://").split(":")
 
 

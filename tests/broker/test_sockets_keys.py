@@ -12,9 +12,8 @@ import pytest
 import zmq
 import zmq.utils.z85
 
-from aegis_cluster.broker.network.plain_sockets import PlainSockets
+from aegis_cluster.broker.network.sockets import Sockets
 from aegis_cluster.broker.network.transport import Listener, PeerKey
-from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import NodeId, ShardId
 from aegis_cluster.security.admission import CLIENTS_DOMAIN, PEERS_DOMAIN, Authenticator
@@ -27,7 +26,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from aegis_cluster.broker.network.sockets import Sockets
 
 pytestmark = pytest.mark.slow
 
@@ -64,11 +62,7 @@ class Node:
                 peers=KeyList(self.directory / "peers"),
                 clients=KeyList(self.directory / "clients"),
             )
-            self._sockets = (
-                ZeroMQSockets(self.endpoints, keys=keys)
-                if self.keys
-                else PlainSockets(self.endpoints)
-            )
+            self._sockets = Sockets(self.endpoints, keys=keys if self.keys else None)
         return self._sockets
 
     def turn(self) -> None:
@@ -330,11 +324,10 @@ def test_traffic_between_nodes_with_keys_is_encrypted(tmp_path: Path, keys: bool
         tap.close()
 
 
-@pytest.mark.parametrize("kind", [ZeroMQSockets, PlainSockets])
-def test_a_public_listener_without_keys_is_refused(kind: type[Sockets]) -> None:
+def test_a_public_listener_without_keys_is_refused() -> None:
     endpoints = dict.fromkeys(Listener, "tcp://0.0.0.0:1")
     with pytest.raises(ConfigError, match="this node has no keys"):
-        kind(endpoints)
+        Sockets(endpoints)
 
 
 def test_a_link_to_another_machine_without_keys_is_refused(

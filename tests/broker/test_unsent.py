@@ -9,17 +9,14 @@ import pytest
 import zmq
 
 from aegis_cluster.broker.network import unsent as unsent_module
-from aegis_cluster.broker.network.plain_sockets import PlainSockets
+from aegis_cluster.broker.network.sockets import Sockets
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.broker.network.unsent import UnsentByteCounter
-from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.limits import KIB, MIB, UNMARKED_BYTES_MAX
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-
-    from aegis_cluster.broker.network.sockets import Sockets
 
 
 @dataclass
@@ -76,16 +73,12 @@ def test_connections_without_waiting_bytes_are_forgotten(monkeypatch: pytest.Mon
 # ---- real sockets
 
 
-@pytest.fixture(params=["plain", "tcp", "inproc"])
+@pytest.fixture(params=["tcp", "inproc"])
 def pair(request: pytest.FixtureRequest) -> Iterator[tuple[Sockets, zmq.Socket[bytes]]]:
     """A shard's data listener, and a client that reads no more than one message ahead."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     endpoint = "inproc://data" if request.param == "inproc" else "tcp://127.0.0.1:*"
-    sockets: Sockets
-    if request.param == "plain":
-        sockets = PlainSockets({Listener.DATA: endpoint})
-    else:
-        sockets = ZeroMQSockets({Listener.DATA: endpoint}, context=context)
+    sockets = Sockets({Listener.DATA: endpoint}, context=context)
     client = context.socket(zmq.DEALER)
     client.set(zmq.LINGER, 0)
     client.set(zmq.RCVHWM, 1)

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import zmq
 
-from aegis_cluster.client.connection import link as links
 from aegis_cluster.client.connection.link import Link
 from aegis_cluster.errors import (
     NotReady,
@@ -34,14 +33,6 @@ from tests.waiting import WAIT_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
-
-
-@pytest.fixture(autouse=True, params=["plain", "libzmq"])
-def kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """The kind of the client's socket. Links with keys use libzmq, and so do all of them here."""
-    if request.param == "libzmq":
-        monkeypatch.setattr(links, "is_plain", lambda *_: False)
-    return str(request.param)
 
 
 def after(seconds: float) -> float:
@@ -176,12 +167,7 @@ def test_a_link_reconnects_and_reports_requests_under_way_as_unknown() -> None:
     run_on_sockets(test())
 
 
-def test_a_link_reconnects_once_the_process_has_free_descriptors(kind: str, monkeypatch) -> None:
-    opened, error = {
-        "plain": ("plain_link.PlainLink", OSError(errno.EMFILE, "Too many open files")),
-        "libzmq": ("link_socket.LinkSocket", zmq.ZMQError(errno.EMFILE)),
-    }[kind]
-
+def test_a_link_reconnects_once_the_process_has_free_descriptors(monkeypatch) -> None:
     async def test() -> None:
         async with fake_node() as node, link_to(node.endpoint) as link:
             await link.ready(far())
@@ -189,10 +175,10 @@ def test_a_link_reconnects_once_the_process_has_free_descriptors(kind: str, monk
 
             def refuse(*_: Any) -> None:
                 tries.append(1)
-                raise error
+                raise zmq.ZMQError(errno.EMFILE)
 
             with monkeypatch.context() as patched:
-                patched.setattr(f"aegis_cluster.network.{opened}.__init__", refuse)
+                patched.setattr("aegis_cluster.network.link_socket.LinkSocket.__init__", refuse)
                 await node.close()
                 await until(lambda: len(tries) > 1)
             other = FakeNode(base_port=node.base_port)

@@ -1,23 +1,20 @@
-"""A client's two kinds of sockets behave alike towards a libzmq ROUTER, as release 0.1.0 has it."""
+"""A client's socket delivers messages in order and in turns, and reports a connection's end."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from contextlib import asynccontextmanager, contextmanager
-from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import pytest
 import zmq
 
-from aegis_cluster.client.connection.plain_socket import PlainSocket
 from aegis_cluster.client.connection.socket import ClientSocket
-from aegis_cluster.network.dialer import CONNECTED, LOST
 from aegis_cluster.network.link_limits import MESSAGES_PER_TURN
+from aegis_cluster.network.link_socket import CONNECTED, LOST
 from aegis_cluster.security.handshakes import Handshakes
-from aegis_cluster.security.keys import new_pair
 from tests.client.fake_node import run_on_sockets, until
 from tests.ports import free_endpoints
 
@@ -70,13 +67,15 @@ def node(**options: Any) -> Iterator[Node]:
 class Client:
     """A socket, and everything that it has reported, in order."""
 
-    def __init__(self, kind: str, context: zmq.Context, endpoint: str) -> None:
+    def __init__(self, context: zmq.Context, endpoint: str) -> None:
         self.notices: list[Any] = []
         handshakes = Handshakes(endpoint, None, who="this client")
-        new = PlainSocket if kind == "plain" else partial(ClientSocket, context)
-        more = {} if kind == "plain" else {"handshakes": handshakes}
-        self.socket = new(
-            endpoint, on_message=self.notices.append, on_event=self.notices.append, **more
+        self.socket = ClientSocket(
+            context,
+            endpoint,
+            handshakes=handshakes,
+            on_message=self.notices.append,
+            on_event=self.notices.append,
         )
 
     @property
@@ -89,10 +88,10 @@ class Client:
 
 
 @asynccontextmanager
-async def client(kind: str, node: Node) -> AsyncIterator[Client]:
+async def client(node: Node) -> AsyncIterator[Client]:
     """A client that is connected, and that the node knows."""
     with own_context() as context:
-        found = Client(kind, context, node.endpoint)
+        found = Client(context, node.endpoint)
         try:
             await until(lambda: found.notices == [CONNECTED])
             assert found.socket.send([b"hello"])
@@ -102,18 +101,14 @@ async def client(kind: str, node: Node) -> AsyncIterator[Client]:
             found.socket.close()
 
 
-both_kinds = pytest.mark.parametrize("kind", ["plain", "libzmq"])
-
-
-@both_kinds
-def test_messages_of_every_size_go_both_ways_in_order(kind: str) -> None:
+def test_messages_of_every_size_go_both_ways_in_order() -> None:
     sizes = [0, 1, 255, 256, 65_535, 65_536, 3 * MIB, 7]
     sent = [[bytes([place]) * size, b"", b"end"] for place, size in enumerate(sizes)]
     sent += [[b"x"] * 1_000]
 
     async def test() -> None:
         with node() as router:
-            async with client(kind, router) as found:
+            async with client(router) as found:
                 assert all(found.socket.send(message) for message in sent)
                 got: list[list[bytes]] = []
                 await until(lambda: got.extend(router.received()) or len(got) == len(sent))
@@ -127,11 +122,10 @@ def test_messages_of_every_size_go_both_ways_in_order(kind: str) -> None:
     run_on_sockets(test())
 
 
-@both_kinds
-def test_a_busy_socket_leaves_turns_to_others(kind: str) -> None:
+def test_a_busy_socket_leaves_turns_to_others() -> None:
     async def test() -> None:
         with node() as router:
-            async with client(kind, router) as found:
+            async with client(router) as found:
                 for number in range(10 * MESSAGES_PER_TURN):
                     router.send(b"%d" % number)
                 turns = [0]
@@ -146,40 +140,24 @@ def test_a_busy_socket_leaves_turns_to_others(kind: str) -> None:
     run_on_sockets(test())
 
 
-def test_the_messages_of_a_lost_connection_are_delivered_before_its_end() -> None:
+def test_the_end_of_a_connection_is_reported() -> None:
     async def test() -> None:
         with node() as router:
-            async with client("plain", router) as found:
-                for number in range(40):
-                    router.send(b"%d" % number)
+            async with client(router) as found:
+                router.send(b"last")
+                await until(lambda: found.messages)
                 router.socket.close()
                 await until(lambda: LOST in found.notices)
-                assert found.notices[1:] == [*([b"%d" % n] for n in range(40)), LOST]
-                assert not found.socket.send([b"too late"])
-
-    run_on_sockets(test())
-
-
-def test_a_node_that_wants_keys_is_recognised() -> None:
-    keys = new_pair("node")
-
-    async def test() -> None:
-        options = {"CURVE_SERVER": 1, "CURVE_SECRETKEY": keys.secret.encode()}
-        with node(**options) as router, own_context() as context:
-            found = Client("plain", context, router.endpoint)
-            await until(lambda: found.notices)
-            assert found.notices == [zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL]
-            found.socket.close()
+                assert found.notices == [CONNECTED, [b"last"], LOST]
 
     run_on_sockets(test())
 
 
 @pytest.mark.slow
-@both_kinds
-def test_a_program_that_blocks_its_loop_keeps_its_connection(kind: str) -> None:
+def test_a_program_that_blocks_its_loop_keeps_its_connection() -> None:
     async def test() -> None:
         with node(HEARTBEAT_IVL=300, HEARTBEAT_TIMEOUT=60_000) as router:
-            async with client(kind, router) as found:
+            async with client(router) as found:
                 for _ in range(2):
                     time.sleep(1.5)  # noqa: ASYNC251 - this is what the program does
                     await asyncio.sleep(0.01)
@@ -192,11 +170,11 @@ def test_a_program_that_blocks_its_loop_keeps_its_connection(kind: str) -> None:
 
 def test_a_connection_that_nobody_reads_refuses_messages_and_loses_none(monkeypatch) -> None:
     """A queue without a limit would take all memory."""
-    monkeypatch.setattr(PlainSocket, "silent_ms", 600_000)  # a node that reads nothing is silent
+    monkeypatch.setattr(ClientSocket, "silent_ms", 600_000)  # a node that reads nothing is silent
 
     async def test() -> None:
         with node(RCVHWM=1) as router:
-            async with client("plain", router) as found:
+            async with client(router) as found:
                 count = 0
                 while found.socket.send([b"%d" % count, bytes(65_536)]):
                     count += 1

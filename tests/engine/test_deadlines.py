@@ -345,7 +345,7 @@ def test_commands_end_in_time_with_a_sentence(
     name: str, fails_with_a_sentence: Callable[[str, str], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Outside the simulation, a command would dial the same address on this machine.
-    monkeypatch.setattr(link, "PlainSocket", lambda *_, **__: pytest.fail("a real socket"))
+    monkeypatch.setattr(link, "ClientSocket", lambda *_, **__: pytest.fail("a real socket"))
     with simulated(nodes=0) as world:
         monkeypatch.setattr(asyncio, "run", world.run)
         for kind in BROKEN:

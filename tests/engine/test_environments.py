@@ -3,16 +3,13 @@
 import signal
 import subprocess
 import sys
-import threading
 import venv
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 
 from aegis_cluster.basics.text.extras import install_command
 from aegis_cluster.errors import Unavailable
-from aegis_cluster.network.other_protocols import other_protocol
 from aegis_cluster.sync import StreamingEngine
 from aegis_cluster.testing.kafka_broker import kafka_broker
 from tests.waiting import WAIT_MAX_S
@@ -61,15 +58,6 @@ def test_a_child_that_cannot_start_fails_the_call_with_its_error(tmp_path, monke
         with pytest.raises(Unavailable, match="it is broken"), block:
             pass
     StreamingEngine.open(tmp_path / "log").start().close()
-
-
-def test_a_port_of_http_is_named():
-    with ThreadingHTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:
-        threading.Thread(target=server.serve_forever).start()
-        try:
-            assert other_protocol(f"tcp://127.0.0.1:{server.server_port}") == "HTTP clients"
-        finally:
-            server.shutdown()
 
 
 def test_a_missing_extra_names_the_installer_of_a_tool(tmp_path, monkeypatch):

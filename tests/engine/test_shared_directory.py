@@ -8,7 +8,7 @@ import stat
 import pytest
 
 from aegis_cluster import ConfigError, Refused, StreamingEngine
-from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
+from aegis_cluster.broker.network.sockets import Sockets
 from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.client.leases import Leases
 from aegis_cluster.errors import AegisError, CorruptLog, LeaseHeld, NotReady, StorageFailed
@@ -118,7 +118,7 @@ def test_without_sockets_one_process_still_opens_it(tmp_path, monkeypatch, caplo
             assert engine.is_exclusive
             assert await engine.list_topics() == []
 
-    monkeypatch.setattr(ZeroMQSockets, "listen_also", refuse)
+    monkeypatch.setattr(Sockets, "listen_also", refuse)
     asyncio.run(work())
     assert "cannot be shared" in caplog.text
 

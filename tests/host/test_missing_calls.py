@@ -94,10 +94,10 @@ def use_what_clients_need(path, near, far):
         system.sync_file(file.fileno())
         assert system.try_lock(file.fileno())
         assert not system.try_lock(other.fileno(), shared=True)
-    system.tune_connection(near, 10_000)
+    system.probe_connection(near, 10_000)
     system.limit_unsent(near, 65_536)
     assert not system.is_readable(far)
-    assert system.send_parts(near, [b"a", memoryview(b"bc")]) == 3
+    near.sendall(b"abc")
     assert system.is_readable(far, WAIT_MAX_S)
     assert far.recv(9) == b"abc"
     counts = system.tcp_counts(far)
@@ -251,12 +251,9 @@ def test_a_thread_watches_sockets_for_a_loop_that_cannot(ends):
     near, far = ends
 
     async def test():
-        loop, heard, may_write = asyncio.get_running_loop(), asyncio.Queue(), asyncio.Event()
+        loop, heard = asyncio.get_running_loop(), asyncio.Queue()
         watcher = system.watch(loop, far.fileno(), lambda: heard.put_nowait(far.recv(1)))
         assert system.watch(loop, near.fileno(), int) is watcher is not loop
-        watcher.add_writer(near.fileno(), may_write.set)
-        await may_write.wait()
-        watcher.remove_writer(near.fileno())
         near.send(b"ab")
         assert [await heard.get(), await heard.get()] == [b"a", b"b"]
         for end in ends:

@@ -12,12 +12,11 @@ from contextlib import ExitStack
 import pytest
 import zmq
 
+from aegis_cluster.broker.network.sockets import Sockets
 from aegis_cluster.broker.network.transport import Listener
-from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.network import closing, link_socket, tcp_info, zeromq
-from aegis_cluster.network.dialer import CONNECTED
-from aegis_cluster.network.link_socket import LinkSocket
-from aegis_cluster.network.zeromq import listen
+from aegis_cluster.network.link_socket import CONNECTED, LinkSocket
+from aegis_cluster.network.zeromq import new_listener
 from aegis_cluster.security.handshakes import ROUNDS_BEFORE_REPORT, Handshakes, connect_with
 from aegis_cluster.security.keys import KeyList, LinkKeys, NodeKeys, new_pair, write_public
 from chaos.hostile import GREETING
@@ -27,9 +26,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not tcp_info.HAS_TCP_INFO, re
 
 LISTENER = """
 import zmq
-from aegis_cluster.network.zeromq import listen
+from aegis_cluster.network.zeromq import new_listener
 
-router = listen(zmq.Context(), "tcp://127.0.0.1:*", 1_000, None, "peers", heartbeat_ms=20)
+router = new_listener(zmq.Context(), "tcp://127.0.0.1:*", 1_000, None, "peers", heartbeat_ms=20)
+router.bind("tcp://127.0.0.1:*")
 print(router.get_string(zmq.LAST_ENDPOINT).rpartition(":")[2], flush=True)
 while True:
     router.recv_multipart()
@@ -81,7 +81,7 @@ def test_a_closed_listener_has_no_connection_while_its_handler_of_keys_is_not_se
     write_public(client, tmp_path / "client.pub")
     (tmp_path / "peers").mkdir()
     keys = NodeKeys(node, peers=KeyList(tmp_path / "peers"), clients=KeyList(tmp_path))
-    shard = ZeroMQSockets({Listener.DATA: "tcp://127.0.0.1:*"}, keys=keys)
+    shard = Sockets({Listener.DATA: "tcp://127.0.0.1:*"}, keys=keys)
     with ExitStack() as stack:
         stack.callback(shard.close)
         context = zmq.Context()
@@ -119,7 +119,9 @@ def test_a_handshake_that_gets_no_answer_is_not_blamed_on_keys(monkeypatch):
 
 
 def test_a_link_ends_its_connection_before_its_socket_and_sends_its_last_message(monkeypatch):
-    with zmq.Context() as context, listen(context, "tcp://127.0.0.1:*", 99, None, "") as router:
+    anywhere = "tcp://127.0.0.1:*"
+    with zmq.Context() as context, new_listener(context, anywhere, 99, None, "") as router:
+        router.bind(anywhere)
         address = router.get_string(zmq.LAST_ENDPOINT)
         link = LinkSocket(context, address, Handshakes(address, None, who="this client"))
         wait_until(lambda: CONNECTED in link.events(time.monotonic()), "it is connected")

@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from aegis_cluster.storage.files.descriptors import Descriptors
     from aegis_cluster.wire.protocol import WireBuffer
 
-SURPLUS_MAX: Final = 16
-"""The connections above the limit that are accepted at a time, where the shard accepts them."""
 SAY_EVERY_S: Final = 60.0
 
 log = logging.getLogger(__name__)
@@ -38,13 +36,6 @@ class ConnectionLimit:
         """Report the number of all accepted connections."""
         if self.descriptors is not None:
             self.descriptors.connections = connections
-
-    def accepts(self, *, is_peer: bool) -> bool:
-        """Whether to accept another connection. Other nodes may take descriptors from files."""
-        count = self.descriptors
-        if count is None or count.connections < count.connections_max + SURPLUS_MAX:
-            return True
-        return is_peer and count.files_can_spare
 
     def serves(self, served: int) -> bool:
         """Whether a new client may stay beside so many connections."""

@@ -57,7 +57,7 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.host.sealed_loop import refuse_in_workflow
 from aegis_cluster.ids import LogIndex, NodeId
-from aegis_cluster.network.plain_link import is_plain
+from aegis_cluster.network.zeromq import new_context
 from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.messages.records import (
     AlterTopic,
@@ -211,7 +211,7 @@ class ClusterClient:
         link = self.links.get(name)
         if link is None:
             cluster_id = self.metadata.cluster_id
-            if self._context is None and not is_plain(endpoint, self._keys):
+            if self._context is None:
                 self._context = new_context()
             link = Link(
                 self._context,
@@ -802,13 +802,6 @@ class ClusterClient:
 
 def _another_may_serve(error: AegisError) -> bool:
     return is_undecided(error) or isinstance(error, WrongCluster)
-
-
-def new_context() -> zmq.Context[zmq.Socket[bytes]]:
-    """Only links other than plain TCP need libzmq, whose import is a tenth of the start time."""
-    from aegis_cluster.network import zeromq
-
-    return zeromq.new_context()
 
 
 def addresses_of(bootstrap: str | Sequence[str]) -> list[str]:

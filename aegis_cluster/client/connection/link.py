@@ -19,7 +19,7 @@ from aegis_cluster.basics.concurrency.tasks import DeadlineTimer
 from aegis_cluster.basics.concurrency.waiting import is_set_within
 from aegis_cluster.client.connection import dry_run
 from aegis_cluster.client.connection.delays import QuotaDelays
-from aegis_cluster.client.connection.plain_socket import PlainSocket
+from aegis_cluster.client.connection.socket import ClientSocket
 from aegis_cluster.errors import (
     AegisError,
     ConfigError,
@@ -32,10 +32,10 @@ from aegis_cluster.errors import (
 )
 from aegis_cluster.host.loop_thread import started_in_thread
 from aegis_cluster.limits import LINK_TIMEOUT_MS_DEFAULT
-from aegis_cluster.network.dialer import CONNECTED, LOST, Dialer
+from aegis_cluster.network.dialer import Dialer
 from aegis_cluster.network.link_limits import SILENT_MS
-from aegis_cluster.network.other_protocols import other_protocol
-from aegis_cluster.network.plain_link import is_plain
+from aegis_cluster.network.link_socket import CONNECTED, LOST
+from aegis_cluster.network.other_protocols import Server, examine
 from aegis_cluster.security.handshakes import UNANSWERED, UNDECIDED, UNREACHABLE, needs_keys
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.hello import Hello, agree, hello_fields, link_timeout_in
@@ -53,7 +53,6 @@ from aegis_cluster.wire.protocol import (
 if TYPE_CHECKING:
     import zmq
 
-    from aegis_cluster.client.connection.socket import ClientSocket
     from aegis_cluster.security.acl.model import Caller
     from aegis_cluster.security.handshakes import Handshakes
     from aegis_cluster.security.keys import LinkKeys
@@ -68,10 +67,6 @@ BROKEN_S: Final = 0.02
 """The shortest time to wait for a connection that has broken."""
 HEARTBEAT_BYTES_PER_S: Final = 512
 """The most bytes of pings and pongs, which are not part of a reply."""
-OF_MEMBERS: Final = (Api.GROUP_BEAT, Api.SUBSCRIPTION_POLL, Api.SUBSCRIPTION_SETTLE)
-"""A link with these requests never reduces its pings: after silence, its end would be taken for a
-failure of the network, and a consumer's work would wait for its timeout.
-"""
 POLLS: Final = frozenset({Api.FETCH, Api.GROUP_BEAT, Api.SUBSCRIPTION_POLL})
 """The requests that a shard keeps until there is something new."""
 _HELLO: Final = 0
@@ -102,7 +97,7 @@ class Link:
 
     def __init__(
         self,
-        context: zmq.Context[zmq.Socket[bytes]] | None,
+        context: zmq.Context[zmq.Socket[bytes]],
         endpoint: str,
         *,
         client_id: str,
@@ -138,18 +133,18 @@ class Link:
         self._alarm = DeadlineTimer(self._loop, self._expire)
         self._is_greeted = False
         """Whether this connection is ready or refused."""
-        self._proves_liveness = False
-        """Whether a coordinator takes the end of this link for the end of the process."""
         self._broken_at: float | None = None
         """The time at which the last connection has broken; None: it has not."""
         self._news = asyncio.Event()
         """Set when `ready` has a result: a connection, a refusal, or a failed handshake."""
-        self._probe: asyncio.Future[str | None] | None = None
-        """Names the protocol of the other end, after a failed handshake."""
+        self._probe: asyncio.Future[Server] | None = None
+        """Finds out what serves at the address, after a failed handshake."""
+        self._server: Server | None = None
+        """The result of the probe."""
         self._last_event: int | None = None
         """The socket's last event, such as `UNANSWERED` for a handshake without an answer."""
         self._closed = False
-        self._dialer: Dialer[ClientSocket | PlainSocket] = Dialer(
+        self._dialer: Dialer[ClientSocket] = Dialer(
             endpoint, keys, self._open, who="this client", on_resolved=self._name_resolved
         )
         self._timer: asyncio.TimerHandle | None = None
@@ -229,7 +224,7 @@ class Link:
                 raise Unavailable(unknown or self._silence())
         if self.refusal is not None:
             raise self.refusal
-        if self._probe is not None and self._probe.done() and (protocol := self._probe.result()):
+        if self._server is not None and (protocol := self._server.other_protocol):
             raise WrongPort(
                 f"{self.endpoint} is a listener for {protocol}. Give the native address (usually"
                 " port 7101), or `kafka.bootstrap` in a test.",
@@ -254,7 +249,6 @@ class Link:
     ) -> R:
         """Send a request and wait for its reply. Raises the errors of `request`, and
         `OutcomeUnknown` for an invalid reply."""
-        self._proves_liveness |= request.api in OF_MEMBERS
         reply = await self.request(request.api, request, parts, deadline=deadline)
         return reply_to(request, reply)
 
@@ -414,19 +408,14 @@ class Link:
 
     # ---- the connection
 
-    def _open(self, address: str, handshakes: Handshakes) -> ClientSocket | PlainSocket:
-        callbacks: dict[str, Any] = {"on_message": self._received, "on_event": self._changed}
-        if not is_plain(address, self._keys):
-            from aegis_cluster.client.connection.socket import ClientSocket
-
-            assert self._context is not None, "only a plain link needs none"
-            return ClientSocket(self._context, address, handshakes=handshakes, **callbacks)
-        socket = PlainSocket(address, **callbacks)
-        socket.is_idle = self._is_idle
-        return socket
-
-    def _is_idle(self) -> bool:
-        return self._is_greeted and not self._pending and not self._proves_liveness
+    def _open(self, address: str, handshakes: Handshakes) -> ClientSocket:
+        return ClientSocket(
+            self._context,
+            address,
+            handshakes=handshakes,
+            on_message=self._received,
+            on_event=self._changed,
+        )
 
     def _changed(self, event: int) -> None:
         self._last_event = event
@@ -444,16 +433,24 @@ class Link:
         address = self._dialer.name.endpoint or ""
         has_tried_all = self._keys is None or self._dialer.handshakes.problem is not None
         is_unknown = self.hello is None and self._probe is None and address.startswith("tcp://")
-        if event not in (UNREACHABLE, UNANSWERED) and has_tried_all and is_unknown:
-            self._probe = started_in_thread(partial(other_protocol, address))
-            self._probe.add_done_callback(self._report_problem)
+        if event != UNREACHABLE and has_tried_all and is_unknown:
+            self._probe = started_in_thread(partial(examine, address))
+            self._probe.add_done_callback(self._examined)
         self._report_problem()
 
-    def _report_problem(self, _: object = None) -> None:
-        probe = self._probe
-        if probe is not None and not probe.done():
+    def _examined(self, probe: asyncio.Future[Server]) -> None:
+        if probe is not self._probe:  # a handshake has succeeded meanwhile
             return
-        if self._dialer.handshakes.problem is not None or (probe is not None and probe.result()):
+        self._server = probe.result()
+        if self._server.has_keys is not None:
+            self._dialer.handshakes.compare(other_has_keys=self._server.has_keys)
+        self._report_problem()
+
+    def _report_problem(self) -> None:
+        server = self._server
+        if self._probe is not None and server is None:
+            return
+        if self._dialer.handshakes.problem is not None or (server and server.other_protocol):
             self._news.set()
 
     def _dial(self) -> None:
@@ -475,7 +472,7 @@ class Link:
 
     def _connected(self) -> None:
         self._dialer.connected()
-        self._probe = None
+        self._probe = self._server = None
         if not self._is_greeted:
             self._news.clear()
         self._send_hello(_HELLO)

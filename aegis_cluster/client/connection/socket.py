@@ -15,9 +15,8 @@ from typing import TYPE_CHECKING
 import zmq
 
 from aegis_cluster.host import system
-from aegis_cluster.network.dialer import CONNECTED, LOST
 from aegis_cluster.network.link_limits import MESSAGES_PER_TURN, SILENT_MS
-from aegis_cluster.network.link_socket import LinkSocket
+from aegis_cluster.network.link_socket import CONNECTED, LOST, LinkSocket
 from aegis_cluster.network.zeromq import COPY_BYTES, has_input, parts_of, receive_frames, send_parts
 
 if TYPE_CHECKING:
@@ -102,7 +101,7 @@ class ClientSocket(LinkSocket):
         """Report connection changes, and run again when the pulse is due."""
         for event in self.events(self._loop.time()):
             if event == LOST:
-                self._readable()  # the messages of a lost connection are delivered first
+                self._readable()  # the last messages, unless libzmq has dropped them already
             self._on_event(event)
         if self._timer is not None:
             self._timer.cancel()

@@ -65,7 +65,7 @@ from aegis_cluster.host.system.processes import (
     start_ticks,
 )
 from aegis_cluster.host.system.sockets import (
-    CONNECTING,
+    PARTS_PER_WRITE,
     READABLE,
     WRITABLE,
     TcpCounts,
@@ -78,9 +78,7 @@ from aegis_cluster.host.system.sockets import (
     new_large_poll,
     new_poll,
     probe_connection,
-    send_parts,
     tcp_counts,
-    tune_connection,
     watch,
     write_parts,
 )
@@ -97,7 +95,7 @@ from aegis_cluster.host.system.users import (
 
 __all__ = [
     "CAN_FORK",
-    "CONNECTING",
+    "PARTS_PER_WRITE",
     "READABLE",
     "SIGKILL",
     "SIGQUIT",
@@ -151,7 +149,6 @@ __all__ = [
     "reap_children",
     "require_nodes",
     "reserve_space",
-    "send_parts",
     "session_of",
     "short_path",
     "signal_group",
@@ -165,7 +162,6 @@ __all__ = [
     "sync_file",
     "tcp_counts",
     "try_lock",
-    "tune_connection",
     "unlock",
     "usable_processors",
     "user_id",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import select
 import socket
@@ -24,10 +23,8 @@ if TYPE_CHECKING:
 
 READABLE: Final[int] = getattr(select, "POLLIN", 1)
 WRITABLE: Final[int] = getattr(select, "POLLOUT", 4)
-CONNECTING: Final = (0, errno.EINPROGRESS, errno.EWOULDBLOCK)
-"""The codes that `connect_ex` returns for a connection that is being opened. The last one is
-Windows's."""
-_JOINED_BYTES_MAX: Final = 256 * 1024
+PARTS_PER_WRITE: Final = 1_000
+"""The kernel takes at most 1,024 buffers at once."""
 _TCP_INFO: Final = struct.Struct("=52xI72xQ")
 """`tcpi_last_data_recv` and, since Linux 4.1, `tcpi_bytes_received` (linux/tcp.h)."""
 _TCP_CONNECTION_INFO: Final = struct.Struct("=88xQ16x")
@@ -88,19 +85,14 @@ def watch(
     return loop
 
 
-def tune_connection(handle: socket.socket, stall_ms: int) -> None:
-    """Let a TCP connection send at once, and break if the other end accepts nothing for `stall_ms`,
-    as far as the system can."""
+def probe_connection(handle: socket.socket, stall_ms: int) -> None:
+    """Let a TCP connection send at once, and break if the other end accepts or answers nothing for
+    `stall_ms`, as far as the system can."""
     with suppress(OSError):  # macOS refuses options once the other end has refused or left
         handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         handle.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if hasattr(socket, "TCP_USER_TIMEOUT"):
             handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, stall_ms)
-
-
-def probe_connection(handle: socket.socket, stall_ms: int) -> None:
-    """Like `tune_connection`, but let it break as soon while it only waits for an answer."""
-    tune_connection(handle, stall_ms)
     idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"
     step_s = max(1, stall_ms // 5_000)
     for name, value in (idle, 2 * step_s), ("TCP_KEEPINTVL", step_s), ("TCP_KEEPCNT", 3):
@@ -118,29 +110,10 @@ def limit_unsent(handle: socket.socket, size: int) -> None:
             handle.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, size)
 
 
-def send_parts(handle: socket.socket, parts: Sequence[Buffer]) -> int:
-    """Send parts one after the other, in one call. Returns the number of bytes that were taken."""
-    if hasattr(handle, "sendmsg"):
-        return handle.sendmsg(parts)
-    return handle.send(_first_bytes(parts))
-
-
 def write_parts(descriptor: int, parts: Sequence[Buffer]) -> int:
-    """Send parts as `send_parts` does, on a socket that belongs to another object."""
+    """Send parts one after the other, in one call. Returns the number of bytes that were taken."""
     written: int = optional.required_for_nodes(os, "writev")(descriptor, parts)
     return written
-
-
-def _first_bytes(parts: Sequence[Buffer]) -> bytes:
-    """Join only as much as a socket may take, or a long queue would be copied again and again."""
-    joined = []
-    free_bytes = _JOINED_BYTES_MAX
-    for part in parts:
-        joined.append(memoryview(part)[:free_bytes])
-        free_bytes -= len(joined[-1])
-        if not free_bytes:
-            break
-    return b"".join(joined)
 
 
 class TcpCounts(NamedTuple):

@@ -12,8 +12,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.tasks import background_tasks
+from aegis_cluster.broker.network.sockets import Sockets
 from aegis_cluster.broker.network.transport import Listener
-from aegis_cluster.broker.network.zeromq_sockets import ZeroMQSockets
 from aegis_cluster.config import control_endpoint
 from aegis_cluster.host import system
 from aegis_cluster.node.bootstrap.answers import answer
@@ -92,7 +92,7 @@ async def _wait(config: NodeConfig, notify: Callable[[str], None]) -> bool:
         if keys is not None:
             # Without metadata, this node cannot know which client keys the cluster has issued.
             keys.knows_all_issued = lambda: False
-        sockets = ZeroMQSockets({Listener.CONTROL: endpoint}, keys=keys, insecure=config.insecure)
+        sockets = Sockets({Listener.CONTROL: endpoint}, keys=keys, insecure=config.insecure)
         stack.callback(sockets.close)
         for address in filter(None, (config.http, config.http_metrics)):
             stack.callback((await serve_probes(empty_node, config, address)).close)
@@ -104,7 +104,7 @@ async def _wait(config: NodeConfig, notify: Callable[[str], None]) -> bool:
     return not stop.is_set()
 
 
-async def _listen(empty_node: EmptyNode, sockets: ZeroMQSockets) -> None:
+async def _listen(empty_node: EmptyNode, sockets: Sockets) -> None:
     while True:
         sockets.poll(0)
         for origin, message in iter(partial(sockets.receive, Listener.CONTROL), None):

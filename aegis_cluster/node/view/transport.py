@@ -25,11 +25,11 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from aegis_cluster import limits
-from aegis_cluster.errors import PeerViolation
+from aegis_cluster.errors import ConfigError, PeerViolation
 from aegis_cluster.network.dialer import Dialer
 from aegis_cluster.network.flood_guard import FloodGuard
 from aegis_cluster.network.link_socket import LinkSocket
-from aegis_cluster.network.zeromq import has_input, listen
+from aegis_cluster.network.zeromq import bind, has_input, new_listener
 from aegis_cluster.node.view import frames
 from aegis_cluster.node.view.frames import Frame
 from aegis_cluster.security.admission import PEERS_DOMAIN
@@ -150,12 +150,18 @@ class ZmqTransport(Transport):  # type: ignore[misc]  # PySyncObj ships no types
             keys = setup.keys
             size_max = _ViewSocket.part_bytes_max
             beat_ms = _ViewSocket.heartbeat_ms
-            self._router = listen(
+            self._router = new_listener(
                 context, endpoint, size_max, keys, PEERS_DOMAIN, heartbeat_ms=beat_ms
             )
             self._ahead = FloodGuard(
                 self._router, encrypted=keys is not None, now_s=time.monotonic(), unused_s=UNUSED_S
             )
+            try:
+                bind(self._router, endpoint)
+            except ConfigError:
+                self._ahead.close()
+                self._router.close(0)
+                raise
         self.dropped = 0
         """The number of dropped frames and closed connections."""
         for node in list(others):  # a copy, because PySyncObj changes the set

@@ -65,11 +65,6 @@ class Descriptors:
         return max(FILES_MIN, self._shared - self.connections)
 
     @property
-    def files_can_spare(self) -> bool:
-        """Whether files could do with fewer descriptors."""
-        return self.files_max > FILES_MIN
-
-    @property
     def connections_max(self) -> int:
         """The number of connections that leaves each log its file, or the logs half of all."""
         shared = self._shared

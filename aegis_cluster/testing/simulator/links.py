@@ -1,8 +1,7 @@
 """A client's socket on the simulated network; it replaces the one that uses TCP.
 
-The idea: without encryption keys, `client.link` uses only one class of socket. This one has the
-same methods and makes the same callbacks in the same order, but its messages go through `network`,
-with all faults of that.
+It has the same methods as the real one and makes the same callbacks in the same order, but its
+messages go through `network`, with all faults of that.
 
 The rule it protects: a connection counts as lost if its other end (stopped, or cut off) does not
 answer for a second, as the real socket detects by the kernel's figures.
@@ -17,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.broker.network.transport import Listener
 from aegis_cluster.config import control_endpoint, data_endpoint, host_of
-from aegis_cluster.network.dialer import CONNECTED, LOST
 from aegis_cluster.network.link_limits import MESSAGES_PER_TURN, SILENT_MS
+from aegis_cluster.network.link_socket import CONNECTED, LOST
 from aegis_cluster.testing.simulator.event_loop import SimulatedLoop
 from aegis_cluster.testing.simulator.machine import Machine
 from aegis_cluster.testing.simulator.network import FIRST_HOST, Port
@@ -48,13 +47,14 @@ NOWHERE: Final = (Port(0), Listener.CONTROL)
 
 
 class SimulatedSocket:
-    """Has the methods of `client.connection.plain_socket.PlainSocket`, and belongs to the program
-    that creates it."""
+    """Has the methods of `ClientSocket`, and belongs to the program that creates it."""
 
     def __init__(
         self,
+        _context: object,
         endpoint: str,
         *,
+        handshakes: object,
         on_message: Callable[[list[WireBuffer]], None],
         on_event: Callable[[int], None],
     ) -> None:

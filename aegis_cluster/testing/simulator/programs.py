@@ -76,7 +76,7 @@ class Programs:
         """The directories in which processors have stored state."""
         self._temporary: Path | None = None
         parts: tuple[tuple[Any, str, Any], ...] = (
-            (link, "PlainSocket", SimulatedSocket),
+            (link, "ClientSocket", SimulatedSocket),
             (cluster, "new_context", NoContext),
             (background, "LoopThread", SimulatedLoopThread),
             (losses, "_SENDING", set()),

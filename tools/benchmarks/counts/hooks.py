@@ -10,6 +10,7 @@ import time
 from array import array
 from functools import partial
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -29,14 +30,15 @@ POLL_MS_MAX: Final = 500
 """The longest sleep, since the supervisor expects signs of life in real time."""
 COMMITS, SYNCS, MESSAGES, ITERATIONS = NAMES = ("commits", "syncs", "messages", "iterations")
 
-_PLAIN: Final = "aegis_cluster.broker.network.plain_sockets:PlainSockets"
-_ZEROMQ: Final = "aegis_cluster.broker.network.zeromq_sockets:ZeroMQSockets"
+_NETWORK: Final = "aegis_cluster.broker.network"
+_SOCKETS: Final = (
+    (f"{_NETWORK}.plain_sockets:PlainSockets", f"{_NETWORK}.zeromq_sockets:ZeroMQSockets")
+    if find_spec(f"{_NETWORK}.plain_sockets")  # in the previous release
+    else (f"{_NETWORK}.sockets:Sockets",)
+)
 _IN_SHARDS: Final = {
     "aegis_cluster.storage.shard.rounds:GroupCommitter.sync": SYNCS,
-    f"{_PLAIN}.send_peer": MESSAGES,
-    f"{_PLAIN}.reply": MESSAGES,
-    f"{_ZEROMQ}.send_peer": MESSAGES,
-    f"{_ZEROMQ}.reply": MESSAGES,
+    **{f"{kind}.{call}": MESSAGES for kind in _SOCKETS for call in ("send_peer", "reply")},
     "aegis_cluster.broker.loop:ShardLoop._turn": ITERATIONS,
 }
 _IN_CLIENTS: Final = {
@@ -116,8 +118,8 @@ class SlowClock:
         vars(import_module("aegis_cluster.broker.loop"))["monotonic_ms"] = self._now_ms
         _wrap("aegis_cluster.broker.sync_pace:SyncPace.note", lambda note, pace, _: note(pace, 0))
         _wrap("aegis_cluster.network.shard_board:ShardHeartbeats.turned", self._turned)
-        _wrap(f"{_PLAIN}.poll", self._poll)
-        _wrap(f"{_ZEROMQ}.poll", self._poll)
+        for kind in _SOCKETS:
+            _wrap(f"{kind}.poll", self._poll)
 
     def switch(self, *_: object) -> None:
         self._shown_ms = self._now_ms()
