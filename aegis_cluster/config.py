@@ -27,6 +27,7 @@ from aegis_cluster.basics.options import (
     OptionKind,
     duration,
     integer,
+    list_from_text,
     non_blank_text,
     one_of,
     or_unlimited,
@@ -479,7 +480,9 @@ def checked_value(written: RawSetting, kind: OptionKind) -> Any:
     except AmbiguousValue as error:
         raise refusal_of(written, f"{kind.allowed}. {error}") from error
     except (ValueError, TypeError) as error:
-        raise refusal_of(written, kind.allowed) from error
+        is_split = written.source == ENVIRONMENT and kind.from_text is list_from_text
+        hint = ". A variable has commas between the items, and no brackets or quotes" * is_split
+        raise refusal_of(written, kind.allowed + hint) from error
 
 
 def refusal_of(written: RawSetting, allowed: str) -> ConfigError:

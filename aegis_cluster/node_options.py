@@ -154,6 +154,16 @@ def _gateway_names(value: object) -> tuple[str, ...]:
     return tuple(map(name.parse, value if isinstance(value, list) else [value]))
 
 
+def _tables_from_text(text: str) -> object:
+    """Read a list of tables as the file has it. Other text is left for the option to refuse."""
+    import tomllib
+
+    try:
+        return tomllib.loads(f"tables = {text}")["tables"]
+    except (ValueError, RecursionError):
+        return text
+
+
 GATEWAY_NAMES: Final = OptionKind(
     'a list of "kafka", "http" and "http_metrics"', _gateway_names, list_from_text
 )
@@ -162,7 +172,7 @@ LISTENERS: Final = OptionKind(
     ' [{name = "host", address = "0.0.0.0:19092", advertised = "127.0.0.1:9092"}]; `advertised` may'
     " be left out",
     _listeners,
-    list_from_text,
+    _tables_from_text,
 )
 PEERS: Final = OptionKind(
     'the base address of every node, this one included, once each: ["127.0.0.1:7100", …] or '

@@ -7,19 +7,17 @@ from __future__ import annotations
 
 import errno
 import os
-import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from aegis_cluster.errors import StorageFailed
 from aegis_cluster.host import owners, system
+from aegis_cluster.host.replacing import replacing
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-PARTIAL_SUFFIX: Final = ".unfinished"
-"""The ending of a file that is being written."""
 FREE_SPACE: Final = "Make room with `aegis backup prune`, which needs none, and try again."
 
 
@@ -133,19 +131,14 @@ class Directory:
     ) -> None:
         check()
         path = self._path / name
-        aside = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}{PARTIAL_SUFFIX}")
         with self._explained("written"):
             _make_folder(path.parent)
-            try:
-                with open(aside, "xb", opener=_open_private) as file:
-                    owners.give(aside)
-                    file.write(data)
-                    file.flush()
-                    system.sync_file(file.fileno())
-                    system.forget_cached(file.fileno(), 0, len(data))
-                aside.replace(path)
-            finally:
-                aside.unlink(missing_ok=True)
+            with replacing(path) as aside, open(aside, "xb", opener=_open_private) as file:
+                owners.give(aside)
+                file.write(data)
+                file.flush()
+                system.sync_file(file.fileno())
+                system.forget_cached(file.fileno(), 0, len(data))
             _sync_folder(path.parent)
 
     def delete(self, *names: str, check: Callable[[], None] = no_check) -> None:

@@ -21,12 +21,12 @@ from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.archives.archive import PARTIAL_SUFFIX
 from aegis_cluster.backup.manifest import CHUNKS, MANIFESTS, NAME, number_of
 from aegis_cluster.backup.presence import CREATING, DEAD_S, LOOK_S, REMOVING, ArchiveLockFile
 from aegis_cluster.backup.reader import backup_names, choose, read_manifests, require_backups
 from aegis_cluster.backup.verify import verify_backups
 from aegis_cluster.errors import BackupDamaged, CorruptLog, NotReady
+from aegis_cluster.host.replacing import PARTIAL_SUFFIX
 
 if TYPE_CHECKING:
     from aegis_cluster.archives.archive import Archive

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import MISSING, dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -208,16 +207,7 @@ def _boolean_from_text(text: str) -> object:
 
 
 def list_from_text(text: str) -> object:
-    """Read a list as TOML or JSON write it, or with commas between its items."""
-    import json
-    import tomllib
-
-    with suppress(ValueError, RecursionError):
-        if isinstance(items := json.loads(text), list):
-            return items
-    with suppress(ValueError, RecursionError):
-        if isinstance(items := tomllib.loads(f"items = {text}")["items"], list):
-            return items
+    """Read a list that has commas between its items."""
     return [item.strip() for item in text.split(",")]
 
 

@@ -185,3 +185,14 @@ def rough_size(value: int) -> str:
     figure = value / 1024**power
     unit = ("B", "KB", "MB", "GB", "TB")[power]
     return f"{figure:.{1 if power and figure < 99.95 else 0}f} {unit}"
+
+
+def rough_duration(ms: int) -> str:
+    """A duration in words, roughly."""
+    if ms < 10_000:
+        return f"{ms / 1000:.1f} s"
+    if ms < 120_000:
+        return f"{ms // 1000} s"
+    if ms < 7_200_000:
+        return f"{ms // 60_000} min"
+    return f"{ms // 3_600_000} h" if ms < 172_800_000 else f"{ms // 86_400_000} d"

@@ -40,6 +40,7 @@ PROGRAM: Final = "aegis"
 _EXTRAS: Final = {
     **dict.fromkeys(("duckdb", "numpy", "pyarrow", "sqlglot"), "sql"),
     **dict.fromkeys(("confluent_kafka", "javaproperties"), "kafka"),
+    "watchfiles": "reload",
 }
 """The extra that has each library."""
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from aegis_cluster.basics.quantities import rough_duration
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.cli.cdc_check import check
 from aegis_cluster.cli.cdc_verify import EXIT_CODES, Steps, as_data, show_report
@@ -28,7 +29,7 @@ from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.cli.removal.commands import connector_at, remove_capture, remove_mirror
 from aegis_cluster.cli.runner.command import LaunchSpec, LongRunningCommand, long_running
 from aegis_cluster.errors import RequestTimeout, SourceError
-from aegis_cluster.monitoring.explain.findings import pluralize, seconds
+from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.wire.descriptions import FEED_KIND
 
 if TYPE_CHECKING:
@@ -163,11 +164,11 @@ def _described(entry: dict[str, Any]) -> str:
         why = entry.get("unknown", "no connector has run lately")
         return f"{entry['feed']}: {why}; {parts[0]}"
     if entry["silent_s"] > SILENT_S and role != "stopped":
-        parts.append(f"nothing heard for {seconds(round(entry['silent_s'] * 1000))}")
+        parts.append(f"nothing heard for {rough_duration(round(entry['silent_s'] * 1000))}")
     elif role == "running":
         parts.append("current" if entry["is_current"] else "behind")
         if "lag_bytes" in entry:
-            parts.append(f"{seconds(round(entry['lag_seconds'] * 1000))} behind")
+            parts.append(f"{rough_duration(round(entry['lag_seconds'] * 1000))} behind")
             left = f"{size(entry['lag_bytes'])} of the server's log"
             has_slot = "lag_kept_seconds" not in entry
             parts.append(f"its slot keeps {left}" if has_slot else f"{left} to read")
@@ -177,7 +178,7 @@ def _described(entry: dict[str, Any]) -> str:
             parts.append(f"reading {snapshot['table']}: {snapshot['rows']:,}{of} rows")
     if verified := entry.get("verified"):
         age_ms = max(0, time.time_ns() // 1_000_000 - verified["time_ms"])
-        parts.append(f"verified {seconds(age_ms)} ago: {verified['verdict']}")
+        parts.append(f"verified {rough_duration(age_ms)} ago: {verified['verdict']}")
     parts += filter(None, (entry["error"], entry.get("erasing"), entry.get("warning")))
     return f"{entry['feed']}: {role} ({entry['holder']}); {'; '.join(parts)}"
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,6 +20,7 @@ from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.bars import ProgressLine
 from aegis_cluster.cli.output.terminal import note, write_data
 from aegis_cluster.cli.paths import UserPath
+from aegis_cluster.host.replacing import replacing
 from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.query.calls import answer
 from aegis_cluster.query.results import WRITERS, names_of, rows_of, text_of
@@ -103,13 +105,7 @@ async def sql(
         _remark(remarks)
         return
     # A query may fail late, or begin again, so nobody sees its result before it is whole.
-    target = None if output is None else Path(os.path.realpath(output))  # noqa: ASYNC240
-    is_replaced = target is not None and (target.is_file() or not target.exists())
-    target_folder = target.parent if target is not None and is_replaced else None
-    if target_folder is not None and not target_folder.is_dir():
-        raise click.UsageError(f"There is no directory {target_folder} for --output.")
-    with TemporaryDirectory(prefix=".aegis-", dir=target_folder) as folder:
-        temporary = Path(folder, "result")
+    with _delivering(output) as temporary:
 
         def save(result: Any) -> int:
             with temporary.open("wb") as file:
@@ -117,7 +113,6 @@ async def sql(
 
         count, remarks = await ask(save)
         _remark(remarks)
-        _hand_over(temporary, target, is_replaced=is_replaced)
     if output is not None:
         note(f"{pluralize(count, 'row')} in {output}.")
 
@@ -127,17 +122,27 @@ def _remark(remarks: list[str]) -> None:
         note(escape_controls(remark))
 
 
-def _hand_over(temporary: Path, target: Path | None, *, is_replaced: bool) -> None:
-    if target is not None and is_replaced:
-        if target.exists():
-            shutil.copymode(target, temporary)
-        temporary.replace(target)
-    elif target is not None:  # a pipe or a device
-        with temporary.open("rb") as file, target.open("wb") as other:
-            shutil.copyfileobj(file, other)
-    else:
-        with temporary.open(encoding="utf-8", newline="") as text:
-            write_data(text)
+@contextmanager
+def _delivering(output: Path | None) -> Iterator[Path]:
+    """Yield the name for a file, whose content goes to `output` unless the block fails."""
+    target = None if output is None else Path(os.path.realpath(output))
+    if target is not None and (target.is_file() or not target.exists()):
+        if not target.parent.is_dir():
+            raise click.UsageError(f"There is no directory {target.parent} for --output.")
+        with replacing(target) as temporary:
+            temporary.touch()
+            if target.exists():
+                shutil.copymode(target, temporary)
+            yield temporary
+        return
+    with TemporaryDirectory(prefix=".aegis-") as folder:
+        yield (temporary := Path(folder, "result"))
+        if target is not None:  # a pipe or a device
+            with temporary.open("rb") as file, target.open("wb") as other:
+                shutil.copyfileobj(file, other)
+        else:
+            with temporary.open(encoding="utf-8", newline="") as text:
+                write_data(text)
 
 
 def _first_rows(result: Any) -> tuple[list[str], list[tuple[Any, ...]]]:

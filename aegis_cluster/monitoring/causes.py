@@ -7,8 +7,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.quantities import rough_duration
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
-from aegis_cluster.monitoring.explain.findings import Finding, explanation, pluralize, seconds
+from aegis_cluster.monitoring.explain.findings import Finding, explanation, pluralize
 from aegis_cluster.monitoring.model import NO_QUEUE
 from aegis_cluster.monitoring.states import old_work_in_words, waiting_in_words
 
@@ -77,7 +78,7 @@ def remarks(consumer: ConsumerSummary, others: Sequence[ConsumerSummary]) -> Ite
             " the tasks.",
         )
     if error := consumer.last_error:
-        ago = seconds(round(1000 * error.age_seconds))
+        ago = rough_duration(round(1000 * error.age_seconds))
         yield Finding("last_error", f"Its last error, {ago} ago: {error}")
     for topic, writer in _failed_upstream(consumer, others):
         yield Finding(

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from aegis_cluster.monitoring.explain.findings import join_names, pluralize, seconds
+from aegis_cluster.basics.quantities import rough_duration
+from aegis_cluster.monitoring.explain.findings import join_names, pluralize
 from aegis_cluster.monitoring.groups import NOT_ASKED
 from aegis_cluster.monitoring.model import ConsumerSummary, LastError, TopicLag, kind_of, name_of
 from aegis_cluster.wire.messages.reports import SILENT, Report
@@ -85,11 +86,11 @@ def summary_of(observed: ObservedConsumer, stuck_s: float | None = None) -> Cons
 def waiting_in_words(kind: str, lag: int | None, lag_s: float | None) -> str:
     """Describe the lag, such as "7 tasks wait, the oldest for 3 min"."""
     if lag is None:
-        behind = f"it is up to {seconds(round(1000 * lag_s))} behind" if lag_s else ""
+        behind = f"it is up to {rough_duration(round(1000 * lag_s))} behind" if lag_s else ""
         return behind or "its lag is unknown"
     if not lag:
         return "nothing waits"
-    age = f", the oldest for {seconds(round(1000 * lag_s))}" if lag_s else ""
+    age = f", the oldest for {rough_duration(round(1000 * lag_s))}" if lag_s else ""
     return pluralize(lag, _WAITING.get(kind, "record"), "wait") + age
 
 
@@ -98,7 +99,7 @@ def old_work_in_words(tasks: Tasks | None) -> str:
     there is none."""
     if tasks is None or (tasks.retention_used or 0) < 1:
         return ""
-    return f"holds work from {seconds(round(1000 * (tasks.held_seconds or 0)))} ago"
+    return f"holds work from {rough_duration(round(1000 * (tasks.held_seconds or 0)))} ago"
 
 
 def _lag(
@@ -144,7 +145,7 @@ def _verdict(
     if observed.is_paused:
         return _Verdict("stopped", "queue_paused", "It is paused.")
     if row and report.state == SILENT:
-        silence = f"{report.client} has not reported for {seconds(row.silent_ms)}"
+        silence = f"{report.client} has not reported for {rough_duration(row.silent_ms)}"
         why = f"{silence}: its event loop is blocked, or it is frozen or cut off."
         return _Verdict("stuck", "silent", why)
     if not processes:
@@ -198,6 +199,6 @@ def _stuck(observed: ObservedConsumer, report: Report, stuck_s: float) -> _Verdi
         return _Verdict("stuck", worst.obstacle, _obstacle(worst))
     if report.problem:
         return _Verdict("stuck", "paused", report.problem)
-    time = seconds(round(1000 * min(worst.seconds or 0, worst.still_s)))
+    time = rough_duration(round(1000 * min(worst.seconds or 0, worst.still_s)))
     why = f"It is alive, but has made no progress in {worst.topic} for {time}."
     return _Verdict("stuck", "no_progress", why)

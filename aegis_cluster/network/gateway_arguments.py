@@ -106,7 +106,7 @@ def read_arguments(text: str) -> GatewayArguments:
 
 HTTP_LIBRARIES: Final = (
     "uvicorn", "starlette", "google", "google.protobuf", "google.type", "grpc_tools", "jsonschema",
-    "referencing", "itsdangerous",
+    "referencing", "itsdangerous", "prometheus_client", "cryptography",
 )  # fmt: skip
 """The modules of the extra `http`, each after its package."""
 

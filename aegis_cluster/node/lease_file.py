@@ -14,6 +14,7 @@ import msgspec
 
 from aegis_cluster.errors import ConfigError, NotReady
 from aegis_cluster.host import owners
+from aegis_cluster.host.replacing import replacing
 from aegis_cluster.host.steady_clock import steady_s
 from aegis_cluster.node.view.leases import HELD, REFUSED, LeaseTable
 from aegis_cluster.node.view.table import check_lease
@@ -68,12 +69,11 @@ class LeaseFile:
         return {"state": "up", "why": None, "leader": 1, "reign": 0, "nodes": [], "leases": leases}
 
     def _save(self) -> None:
-        new = self._path.with_suffix(".new")
+        folder = self._path.parent
         try:
-            with owners.creating(new.parent):
-                new.parent.mkdir(0o700, exist_ok=True)
-            with owners.creating(new):
+            with owners.creating(folder):
+                folder.mkdir(0o700, exist_ok=True)
+            with replacing(self._path) as new, owners.creating(new):
                 new.write_bytes(msgspec.json.encode(self._table))
-            new.replace(self._path)
         except OSError as error:
-            raise NotReady(f"The leases cannot be stored in {new}: {error.strerror}.") from error
+            raise NotReady(f"The leases cannot be stored in {folder}: {error.strerror}.") from error

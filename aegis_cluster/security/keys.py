@@ -27,6 +27,7 @@ from zmq.utils import z85
 
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host import system
+from aegis_cluster.host.replacing import replacing
 from aegis_cluster.limits import KEY_FILE_BYTES_MAX, KEYS_PER_LIST_MAX
 from aegis_cluster.security.key_owner import KeyFile
 
@@ -148,10 +149,8 @@ def write_public(pair: KeyPair, file: Path) -> None:
 
 
 def _replace(file: Path, content: str, mode: int) -> None:
-    temporary = file.with_name(f".{file.name}.new")
-    temporary.unlink(missing_ok=True)
-    _write(temporary, content, mode)
-    temporary.replace(file)
+    with replacing(file) as temporary:
+        _write(temporary, content, mode)
 
 
 def _write(file: Path, content: str, mode: int) -> None:

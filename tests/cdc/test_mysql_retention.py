@@ -28,9 +28,9 @@ DAY = 86_400
         (MySQLLag(10**9, 3 * DAY, 7 * DAY), None),
         (
             MySQLLag(10**9, 4 * DAY, 7 * DAY),
-            "last 4.0 days of the server's log; what is older than 7",
+            "last 4 d of the server's log; what is older than 7",
         ),
-        (MySQLLag(10**9, 5400, 7200), "nothing of the last 90.0 minutes"),
+        (MySQLLag(10**9, 5400, 7200), "nothing of the last 90 min"),
         (MySQLLag(10**9, 400 * DAY, None), None),
     ],
 )
@@ -72,10 +72,10 @@ def test_lag_and_warning_measure_the_unread_part_of_the_log(
         lag = await source.lag()
         assert 20_000 < lag.bytes < 70_000
         assert 8_900 < lag.seconds < 9_500
-        assert "last 2.5 hours of the server's log" in str(await source.tend())
+        assert "last 2 h of the server's log" in str(await source.tend())
         await source.close()
         # A closed source can still ask the server.
-        assert "last 2.5 hours" in str(await source.tend())
+        assert "last 2 h" in str(await source.tend())
 
     with kind(binlog_expire_logs_seconds="10000") as server:
         server.run("CREATE TABLE t (id INT PRIMARY KEY, x TEXT)")

@@ -120,8 +120,10 @@ def test_status_and_metrics_warn_and_give_the_reason():
     snapshot = snapshot_of(shard(led, machine={"disk": low}), shard(replica()))
     snapshot.topics = {"t": [snapshot.partition(LOG, [1, 2])]}
     text = render(cluster_metrics(ClusterFigures(snapshot, Groups({}), 0)))
-    assert 'aegis_disk_nearly_full{node="1"} 1' in text
-    assert 'aegis_replica_out_of_sync{topic="t",partition="0",node="2",reason="no_link"} 1' in text
+    assert 'aegis_disk_nearly_full{node="1"} 1.0' in text
+    assert (
+        'aegis_replica_out_of_sync{node="2",partition="0",reason="no_link",topic="t"} 1.0' in text
+    )
 
 
 def test_the_unit_of_the_manual_fits_the_program(tmp_path, monkeypatch):

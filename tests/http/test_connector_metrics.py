@@ -15,9 +15,9 @@ def test_a_silent_connector_has_no_lag():
     status = ConnectorFigures("running", last_ms=97_000, sent_ms=100_000)
     lines = render(connector_metrics({"shop": status}, {"shop": 0}, 101)).splitlines()
     assert 'aegis_cdc_lag_seconds{feed="shop"} 3.0' in lines
-    assert 'aegis_cdc_connector_state{feed="shop",state="running"} 1' in lines
+    assert 'aegis_cdc_connector_state{feed="shop",state="running"} 1.0' in lines
     text = render(connector_metrics({"shop": status}, {"shop": 0}, 200))
-    assert 'aegis_cdc_connector_state{feed="shop",state="silent"} 1' in text
+    assert 'aegis_cdc_connector_state{feed="shop",state="silent"} 1.0' in text
     assert "lag" not in text
 
 
@@ -37,10 +37,10 @@ def test_the_newest_status_of_each_feed_becomes_metrics(tmp_path, monkeypatch):
                 await store(engine, "status", "shop", status)
                 await engine.cluster.refresh(None, engine.deadline(None))
                 assert {
-                    f'aegis_cdc_warnings{{feed="shop"}} {count}',
-                    'aegis_cdc_lag_bytes{feed="shop"} 7',
-                    'aegis_cdc_skipped{feed="shop"} 1',
-                    'aegis_cdc_connector_state{feed="idle",state="silent"} 1',
+                    f'aegis_cdc_warnings{{feed="shop"}} {count}.0',
+                    'aegis_cdc_lag_bytes{feed="shop"} 7.0',
+                    'aegis_cdc_skipped{feed="shop"} 1.0',
+                    'aegis_cdc_connector_state{feed="idle",state="silent"} 1.0',
                 } <= {*render(await reader.metrics(engine.cluster)).splitlines()}
                 await separate(engine, "shop")
 

@@ -200,7 +200,8 @@ def test_a_viewer_sees_functions_and_the_metrics_count_their_attempts():
         await asyncio.sleep(15)
         lines = (await admin("GET /metrics")).text.splitlines()
         attempts = [line for line in lines if line.startswith("aegis_task_attempts_total")]
-        assert sorted(line[-1] for line in attempts if 'function="divide"' in line)[-2:] == [*"12"]
+        counts = [float(line.split()[-1]) for line in attempts if 'function="divide"' in line]
+        assert sorted(counts)[-2:] == [1, 2]
 
     look(test)
 

@@ -29,7 +29,7 @@ def test_text_of_users_stays_in_its_label():
     metric.add(1, topic='a"b\\c\nd', partition=0)
     assert render([metric, Metric("empty", "Nothing.")]) == (
         "# HELP m Help\\nwith \\\\ lines.\n# TYPE m gauge\n"
-        'm{topic="a\\"b\\\\c\\nd",partition="0"} 1\n'
+        'm{partition="0",topic="a\\"b\\\\c\\nd"} 1.0\n'
     )
 
 
@@ -40,11 +40,11 @@ def test_what_has_no_offset_does_not_count_in_the_lag():
     snapshot.topics = {"t": [snapshot.partition(LOG, [2, 1, 3])]}
     figures = ClusterFigures(snapshot, Groups({"g": GroupMetrics(1, lag, "consumer")}), 0.1)
     lines = render(cluster_metrics(figures)).splitlines()
-    assert 'kafka_consumergroup_lag{consumergroup="g",topic="t",partition="1"} -1' in lines
-    assert 'kafka_consumergroup_lag_sum{consumergroup="g",topic="t"} 3' in lines
-    assert 'kafka_consumergroup_current_offset_sum{consumergroup="g",topic="t"} 6' in lines
-    assert 'kafka_topic_partition_under_replicated_partition{topic="t",partition="0"} 1' in lines
-    assert 'kafka_topic_partition_leader_is_preferred{topic="t",partition="0"} 0' in lines
+    assert 'kafka_consumergroup_lag{consumergroup="g",partition="1",topic="t"} -1.0' in lines
+    assert 'kafka_consumergroup_lag_sum{consumergroup="g",topic="t"} 3.0' in lines
+    assert 'kafka_consumergroup_current_offset_sum{consumergroup="g",topic="t"} 6.0' in lines
+    assert 'kafka_topic_partition_under_replicated_partition{partition="0",topic="t"} 1.0' in lines
+    assert 'kafka_topic_partition_leader_is_preferred{partition="0",topic="t"} 0.0' in lines
 
 
 def test_the_time_of_an_offset_lies_between_two_looks():
@@ -103,20 +103,20 @@ def test_a_scrape_of_a_cluster(tmp_path, monkeypatch):
                     await (await anext(reader)).ack()
             text = (await asyncio.to_thread(urlopen, f"{address}/metrics")).read().decode()
             found = dict(re.findall(r"^([a-z_]+\S*) (\S+)$", text, re.MULTILINE))
-            assert found["kafka_brokers"] == "1"
-            assert found['kafka_topic_partitions{topic="flights"}'] == "2"
+            assert found["kafka_brokers"] == "1.0"
+            assert found['kafka_topic_partitions{topic="flights"}'] == "2.0"
             ends = [value for name, value in found.items() if "partition_current_offset" in name]
-            assert sorted(ends) == ["0", "5"]
+            assert sorted(ends) == ["0.0", "5.0"]
             sums = '{consumergroup="board",topic="flights"}'
-            assert found[f"kafka_consumergroup_lag_sum{sums}"] == "3"
-            assert found['kafka_consumergroup_members{consumergroup="board"}'] == "0"
+            assert found[f"kafka_consumergroup_lag_sum{sums}"] == "3.0"
+            assert found['kafka_consumergroup_members{consumergroup="board"}'] == "0.0"
             lags = [float(value) for name, value in found.items() if "group_lag_seconds" in name]
             assert len([age for age in lags if age > 0]) == 1
             node_metrics = (
                 (await asyncio.to_thread(urlopen, f"{address}/metrics/node")).read().decode()
             )
-            assert 'aegis_shard_up{shard="0"} 1' in node_metrics
-            assert 'aegis_gateway_table_entries{gateway="http",table="schemas"} 0' in node_metrics
+            assert 'aegis_shard_up{shard="0"} 1.0' in node_metrics
+            assert 'aegis_gateway_table_entries{gateway="http",table="schemas"} 0.0' in node_metrics
             assert (await engine.stats()).table_entries["known_topics"] >= 1
 
     asyncio.run(run())

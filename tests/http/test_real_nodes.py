@@ -64,7 +64,9 @@ def test_all_doors_have_the_same_schemas_and_report_when_the_majority_is_lost(tm
                 assert refused.value.http_status_code == 409
         assert sorted(ids.values()) == [1, 2, 3]
         for url in urls:
-            wait_until(lambda url=url: "\nkafka_brokers 3\n" in get(f"{url}/metrics")[1], "3 nodes")
+            wait_until(
+                lambda url=url: "\nkafka_brokers 3.0\n" in get(f"{url}/metrics")[1], "3 nodes"
+            )
             wait_until(lambda url=url: get(f"{url}/ready")[0] == 200, "the node is ready")
 
         cluster.run("cluster", "kill", "node-1")
@@ -127,7 +129,7 @@ def test_a_door_with_logins_rules_a_renewed_certificate_and_an_address_for_metri
         scrape = partial(get, f"https://{metrics}/metrics", trusting)
         wait_until(lambda: "kafka_brokers" in scrape()[1], "there are metrics")
         assert "secret" not in scrape()[1]
-        assert "\naegis_failed_backups 0" in scrape()[1]
+        assert "\naegis_failed_backups 0.0" in scrape()[1]
         of_node = get(f"https://{metrics}/metrics/node", trusting)[1]
         assert "\naegis_node_certificate_expiry_timestamp_seconds " in of_node
         assert get(f"https://{metrics}/subjects", trusting)[0] == 404

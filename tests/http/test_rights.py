@@ -118,9 +118,9 @@ def test_metrics_have_only_the_names_that_their_user_may_see():
         admin = await site.enforce()
         ann = await site.user("ann", "read topic own", "read group own")
         everything, text = [(await visitor("GET /metrics")).text for visitor in (admin, ann)]
-        for part in ('topic="secret"', 'consumergroup="secret"', "kafka_brokers 1"):
+        for part in ('topic="secret"', 'consumergroup="secret"', "kafka_brokers 1.0"):
             assert (part in everything, part in text) == (True, False)
-        assert 'kafka_consumergroup_lag_sum{consumergroup="own",topic="own"} 1' in text
+        assert 'kafka_consumergroup_lag_sum{consumergroup="own",topic="own"} 1.0' in text
         await site.withdraw("ann", "read topic own", "read group own")
         assert (await ann("GET /metrics")).text == ""
 

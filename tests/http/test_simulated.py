@@ -59,11 +59,11 @@ def test_the_first_node_after_an_outage_is_healthy_and_not_ready():
 def test_nodes_whose_disks_are_all_full_show_it_and_can_stay_behind_a_load_balancer():
     async def main():
         await http_client.ask("node-1", "GET", "/subjects")
-        assert 'aegis_disk_full{node="2"} 0' in (await get("/metrics"))[1]
+        assert 'aegis_disk_full{node="2"} 0.0' in (await get("/metrics"))[1]
         for node in world.nodes:
             node.disk.capacity = node.disk.used()
         await asyncio.sleep(30)
-        assert 'aegis_disk_full{node="2"} 1' in (await get("/metrics"))[1]
+        assert 'aegis_disk_full{node="2"} 1.0' in (await get("/metrics"))[1]
         return [(await get(path))[0] for path in ("/ready", "/ready?exclude=disk")]
 
     with simulated(1) as world:

@@ -76,7 +76,7 @@ class Interfaces:
     def metrics(self):
         text = self.get("/metrics").text
         sums = re.findall(r'lag_sum{consumergroup="(\w+)".* (\d+)', text)
-        in_sync = re.search(r'in_sync_replica{topic="t".* (\d)', text)[1]
+        in_sync = re.search(r'in_sync_replica{.*topic="t".* (\d)', text)[1]
         assert 'lag_unknown{consumergroup="stuck"' in text
         return int(in_sync), dict.fromkeys(GROUPS) | {name: int(lag) for name, lag in sums}
 
@@ -209,4 +209,4 @@ def test_all_interfaces_agree_also_for_a_restricted_user_and_in_an_outage(monkey
         ann.agree_on(0)
         assert "topics that this user may not see" in ann.aegis("cluster status")
         assert ann.get("/ui/api/groups").json["unknown"]
-        assert "aegis_consumergroups_listed 0" in ann.get("/metrics").text
+        assert "aegis_consumergroups_listed 0.0" in ann.get("/metrics").text

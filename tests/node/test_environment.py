@@ -7,6 +7,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+import tomlkit
 
 from aegis_cluster import config, node_config
 from aegis_cluster.config import variable_of
@@ -46,11 +47,13 @@ security = {key = "/a.key", peers = "/peers", clients = "/clients", gateway = "/
 """
 
 
-@pytest.mark.parametrize("commas", [False, True])
-def test_variables_say_what_a_file_does(tmp_path, commas):
+def test_variables_say_what_a_file_does(tmp_path):
     def text(value):
-        if commas and isinstance(value, list) and isinstance(value[0], str):
+        if isinstance(value, list) and isinstance(value[0], str):
             return ", ".join(value)
+        if isinstance(value, list):
+            (tables := tomlkit.array()).extend(value)
+            return tables.as_string()
         return value if isinstance(value, str) else json.dumps(value)
 
     (tmp_path / "a.toml").write_text(FILE)
@@ -83,6 +86,8 @@ def test_a_variable_wins_and_its_path_is_not_relative_to_the_file(tmp_path):
     [
         ("AEGIS_SHARDS", "many", 'environment: `AEGIS_SHARDS` is "many"; allowed'),
         ("AEGIS_PEERS", "[1, 2", "`AEGIS_PEERS` is"),
+        ("AEGIS_PEERS", '["127.0.0.1:7100"]', "commas between the items, and no brackets"),
+        ("AEGIS_KAFKA_LISTENERS", '[{"name": "x"}]', "such as .{name = "),
         ("AEGIS_SHARD", "2", "did you mean `AEGIS_SHARDS`"),
         ("AEGIS_TLS_KEY", "x", "did you mean `AEGIS_TLS__KEY`"),
         ("AEGIS_NODE__RACK", "x", "did you mean `AEGIS_RACK`"),

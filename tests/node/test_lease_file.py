@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+
 import pytest
 
 from aegis_cluster.errors import NotReady
@@ -27,7 +29,10 @@ def test_a_renewal_and_a_release_outlive_the_server(tmp_path, monkeypatch):
     assert ask(tmp_path, "acquire", "bob").token > token
 
 
-def test_a_lease_that_cannot_be_stored_is_not_granted(tmp_path):
-    (tmp_path / "leases.new").mkdir()
+def test_a_lease_that_cannot_be_stored_is_not_granted(tmp_path, monkeypatch):
+    def full(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(type(tmp_path), "write_bytes", full)
     with pytest.raises(NotReady, match="cannot be stored"):
         ask(tmp_path, "acquire", "ann")

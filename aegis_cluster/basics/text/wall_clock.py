@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from aegis_cluster.basics.quantities import rough_duration
+
 TOLERANCE_MS: Final = 60_000
 """Smaller differences are ignored: the nodes exchange their times within seconds."""
-_UNITS: Final = (("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000))
 
 
 def clock_problem(ahead_ms: int | None) -> str | None:
@@ -14,9 +15,8 @@ def clock_problem(ahead_ms: int | None) -> str | None:
     behind). None if the difference is small or not known."""
     if ahead_ms is None or abs(ahead_ms) < TOLERANCE_MS:
         return None
-    unit, length = next(each for each in _UNITS if abs(ahead_ms) >= each[1])
     side = "ahead of" if ahead_ms > 0 else "behind"
     return (
-        f"The clock is {abs(ahead_ms) / length:.1f} {unit} {side} the other nodes'. Set it (NTP):"
+        f"The clock is {rough_duration(abs(ahead_ms))} {side} the other nodes'. Set it (NTP):"
         " nothing is deleted too early, but messages from this node may have wrong timestamps."
     )

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from aegis_cluster.basics.quantities import rough_duration
 from aegis_cluster.cdc.checks import CaptureCheck
 from aegis_cluster.cdc.mysql.connection import account_of, error_of, fetch_rows, variables
 from aegis_cluster.cdc.mysql.services import OWN, RDS, RDS_RETENTION, Service
@@ -97,10 +98,7 @@ def retention_warning(lag: MySQLLag) -> str | None:
 
 
 def _duration_text(seconds: float) -> str:
-    for name, size in (("days", _DAY_S), ("hours", 3600), ("minutes", 60)):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.1f} {name}"
-    return f"{seconds:.0f} seconds"
+    return rough_duration(round(1000 * seconds))
 
 
 def short_retention_warning(connection: Any, service: Service) -> str | None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Unpack
 import click
 import msgspec
 
+from aegis_cluster.basics.quantities import rough_duration
 from aegis_cluster.cli.connection import Output, cluster_command, empty_list_message
 from aegis_cluster.cli.output.tables import AlertCell, format_count, show
 from aegis_cluster.cli.output.terminal import note, say
@@ -19,7 +20,6 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import GROUPS_TOPIC, SUBSCRIPTIONS_TOPIC
 from aegis_cluster.monitoring import causes, lookup
 from aegis_cluster.monitoring.consumer_collector import INCOMPLETE, ConsumerList, collector_of
-from aegis_cluster.monitoring.explain.findings import seconds
 from aegis_cluster.monitoring.health import consumers_in, given_up
 from aegis_cluster.monitoring.model import KINDS, ConsumerSummary
 from aegis_cluster.monitoring.replication import is_led_elsewhere
@@ -174,4 +174,4 @@ def _row(consumer: ConsumerSummary) -> tuple[object, ...]:
 
 
 def _time(time_s: float) -> str:
-    return seconds(round(1000 * time_s))
+    return rough_duration(round(1000 * time_s))

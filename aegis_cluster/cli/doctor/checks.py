@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
+from aegis_cluster.basics.quantities import rough_duration
 from aegis_cluster.cli.output.tables import size
 from aegis_cluster.config import HostPort
 from aegis_cluster.limits import MIB
 from aegis_cluster.monitoring.explain import deaths
-from aegis_cluster.monitoring.explain.findings import pluralize, seconds
+from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.security.acl.model import ANONYMOUS
 
 if TYPE_CHECKING:
@@ -196,6 +197,6 @@ def skew(ahead_ms: int) -> Check:
         "clock",
         "warning" if abs(ahead_ms) < SKEW_PROBLEM_MS else "problem",
         "clock_differs",
-        f"The clock is {seconds(abs(ahead_ms))} {side} this machine's.",
+        f"The clock is {rough_duration(abs(ahead_ms))} {side} this machine's.",
         "Let NTP set both, for example with `timedatectl set-ntp true`.",
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from aegis_cluster.basics.quantities import duration_text
+from aegis_cluster.basics.quantities import rough_duration
 from aegis_cluster.cli.output import tables
 from aegis_cluster.cli.output.terminal import say
 from aegis_cluster.client.message import now_ms
@@ -53,7 +53,7 @@ def show_status(rows: list[dict[str, Any]]) -> None:
 def _age(time_ms: int | None) -> str:
     if time_ms is None:
         return "-"
-    return f"{duration_text(max(1, (now_ms() - time_ms) // 1000) * 1000)} ago"
+    return f"{rough_duration(max(0, now_ms() - time_ms))} ago"
 
 
 def cutover_lines(result: CutoverResult) -> list[str]:

@@ -6,10 +6,11 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from aegis_cluster.basics.quantities import rough_duration
 from aegis_cluster.cli.output.tables import AlertCell, format_count, show, size
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.errors import AegisError
-from aegis_cluster.monitoring.explain.findings import join_names, pluralize, seconds
+from aegis_cluster.monitoring.explain.findings import join_names, pluralize
 
 if TYPE_CHECKING:
     from aegis_cluster.ids import NodeId
@@ -182,7 +183,9 @@ class MoveProgressReport:
             summary += f"; {format_count(stuck)} stuck, see `aegis cluster moves`"
         elif 0 < left < most and now > began:
             rate = (most - left) / (now - began)
-            summary += f", {size(round(rate))}/s, about {seconds(round(1_000 * left / rate))} more"
+            summary += (
+                f", {size(round(rate))}/s, about {rough_duration(round(1_000 * left / rate))} more"
+            )
         note(summary)
 
 

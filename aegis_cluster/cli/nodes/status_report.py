@@ -6,13 +6,14 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from aegis_cluster.basics.quantities import rough_duration
 from aegis_cluster.cli.consumers.consumer_commands import show_consumers
 from aegis_cluster.cli.output.tables import AlertCell, show, size
 from aegis_cluster.cli.output.terminal import note, say
 from aegis_cluster.cli.topics.topic_report import note_hidden, show_partitions, show_topics
 from aegis_cluster.ids import INTERNAL_TOPICS, METADATA_TOPIC
 from aegis_cluster.monitoring.explain import deaths
-from aegis_cluster.monitoring.explain.findings import join_names, pluralize, seconds
+from aegis_cluster.monitoring.explain.findings import join_names, pluralize
 from aegis_cluster.monitoring.explain.gather import metadata_topic
 from aegis_cluster.monitoring.health import details, is_stuck, lacks_controller, needing_attention
 from aegis_cluster.monitoring.replication import holders, is_led_elsewhere, problem_of
@@ -40,7 +41,7 @@ def print_status(
         say(_own_logs(view))
     say(*_states(view["nodes"]))
     if backup := view.get("last_backup"):
-        say(f"The last backup was taken {seconds(1_000 * backup['age_seconds'])} ago.")
+        say(f"The last backup was taken {rough_duration(1_000 * backup['age_seconds'])} ago.")
     way_back = view.get("release", {}).get("way_back")
     if way_back:
         say(f"Nodes may go back to release {way_back} until `aegis cluster finalize`.")
@@ -171,4 +172,4 @@ def _show_leases(view: dict[str, Any]) -> None:
 def _age(since_ms: int | None, clock_ahead_ms: int) -> str:
     if since_ms is None:
         return "-"
-    return seconds(max(0, round(time.time() * 1000) - since_ms + clock_ahead_ms))
+    return rough_duration(max(0, round(time.time() * 1000) - since_ms + clock_ahead_ms))

@@ -1,8 +1,7 @@
 """Tables for people; scripts use `--json`.
 
-The rule it protects: no name or number is cut. A table that is too wide for the terminal first
-breaks its cells between words, then gives long names of the first column lines of their own, and at
-last becomes a list.
+No name or number is cut. A table that is too wide for the terminal breaks its cells between words,
+then gives long names lines of their own, and at last becomes a list. In a pipe, a row is one line.
 """
 
 from __future__ import annotations
@@ -18,11 +17,15 @@ from aegis_cluster.cli.output.terminal import (
     say,
     terminal_width,
     width_of,
-    wrapped,
     write_row,
 )
 
 _GAP: Final = 2
+_MOVED: Final = "\x01"
+"""Marks a cell whose text is shown elsewhere. It has no width, and no cell's text has it."""
+
+Line = list[tuple[str, str | None]]
+"""Pieces of text, each with its colour."""
 
 
 class AlertCell(str):
@@ -41,12 +44,16 @@ def show(columns: Sequence[str], rows: Iterable[Sequence[object]], *, empty: str
         if empty:
             note(empty)
         return
-    widths = _widths(table, terminal_width())
-    if widths is None:
+    width = terminal_width()
+    if width is None:
+        lines = _padded(table)
+    else:
+        lines = _laid_out(table, width) or _with_names_above(table, width)
+    if not lines:
         _show_as_list(table)
         return
-    for row in table:
-        _show_row(row, widths)
+    for line in lines:
+        write_row(line)
 
 
 def _text(cell: object) -> str:
@@ -57,35 +64,45 @@ def _text(cell: object) -> str:
     return AlertCell(text) if isinstance(cell, AlertCell) else text
 
 
-def _widths(table: list[list[str]], available: int | None) -> list[int] | None:
-    """The width of each column, or None if they cannot stand side by side."""
-    columns = list(zip_longest(*table, fillvalue=""))
-    widths = [max(map(width_of, column)) for column in columns]
-    if available is None:
-        return widths
-    least = [max(map(width_of, " ".join(column).split(" "))) for column in columns]
-    available -= _GAP * (len(columns) - 1)
-    if sum(least) > available:
-        # The first column gives way, so the others need not.
-        for others in (widths[1:], least[1:]):
-            if available - sum(others) >= width_of(table[0][0]):
-                return [available - sum(others), *others]
-        return None
-    while sum(widths) > available:
-        widths[max(range(len(widths)), key=lambda at: widths[at] - least[at])] -= 1
-    return widths
+def _padded(table: list[list[str]]) -> list[Line]:
+    """Rich would take seconds for the long tables that programs read, and they need no layout."""
+    widths = [max(map(width_of, column)) for column in zip_longest(*table, fillvalue="")]
+    return [
+        [(cell + " " * (width + _GAP - width_of(cell)), None) for cell, width in cells]
+        for cells in (zip(row, widths, strict=False) for row in table)
+    ]
 
 
-def _show_row(row: list[str], widths: list[int]) -> None:
-    colours = ["red" if isinstance(cell, AlertCell) else None for cell in row]
-    cells = [wrapped(cell, width) for cell, width in zip(row, widths, strict=False)]
-    if max(map(width_of, cells[0])) > widths[0]:
-        say(row[0], colour=colours[0])
-        cells[0] = []
-    for parts in zip_longest(*cells, fillvalue=""):
-        gaps = [width + _GAP - width_of(part) for part, width in zip(parts, widths, strict=False)]
-        padded = [part + " " * gap for part, gap in zip(parts, gaps, strict=True)]
-        write_row(list(zip(padded, colours, strict=True)))
+def _laid_out(table: list[list[str]], width: int) -> list[Line]:
+    """The lines for a terminal, or none if the columns cannot stand side by side."""
+    from rich.console import Console
+    from rich.segment import Segment
+    from rich.table import Table
+    from rich.text import Text
+
+    grid = Table.grid(padding=(0, _GAP))
+    for column in zip_longest(*table, fillvalue=""):
+        longest_word = max(map(width_of, " ".join(column).split(" ")))
+        grid.add_column(min_width=longest_word, no_wrap=longest_word == max(map(width_of, column)))
+    for row in table:
+        grid.add_row(*(Text(cell, "red" if isinstance(cell, AlertCell) else "") for cell in row))
+    lines = list(Segment.split_lines(Console(width=width).render(grid)))
+    if max(map(Segment.get_line_length, lines)) > width:
+        return []
+    return [[(part.text, "red" if part.style else None) for part in line] for line in lines]
+
+
+def _with_names_above(table: list[list[str]], width: int) -> list[Line]:
+    """As `_laid_out`, but a long name in the first column stands above the rest of its row."""
+    names = [row[0] for row in table if width_of(row[0]) > width // 5]
+    rows = [[_MOVED, *row[1:]] if width_of(row[0]) > width // 5 else row for row in table]
+    lines: list[Line] = []
+    for line in _laid_out(rows, width):
+        if line[0][0].startswith(_MOVED):
+            name = names.pop(0)
+            lines.append([(name, "red" if isinstance(name, AlertCell) else None)])
+        lines.append([(text.removeprefix(_MOVED), colour) for text, colour in line])
+    return lines
 
 
 def _show_as_list(table: list[list[str]]) -> None:

@@ -148,10 +148,14 @@ def _run_parent(
     from aegis_cluster.cli.runner.log import prepared_logging
     from aegis_cluster.cli.runner.parent import Parent
     from aegis_cluster.cli.runner.processes import ChildProcess, OwnProcess
-    from aegis_cluster.cli.runner.reload import Sources
     from aegis_cluster.cli.runner.settler import ParentAcknowledger
 
     program = launch.program
+    sources = None
+    if reloads:
+        from aegis_cluster.cli.runner.reload import Sources  # it needs an extra
+
+        sources = Sources(Path.cwd(), program.files)
     needs_parent = program.restarts or launch.processes > 1 or reloads or system.is_init()
     # These are made before the user's module can change the path or the environment.
     words = _child_command()
@@ -168,7 +172,7 @@ def _run_parent(
             ParentAcknowledger(engine, is_directory=bool(bootstrap) and engine().is_embedded),
             launch.processes,
             start_here=None if needs_parent else partial(OwnProcess, program, engine),
-            sources=Sources(Path.cwd(), program.files) if reloads else None,
+            sources=sources,
             wait_for_cluster=partial(wait_for_cluster, engine) if waits else None,
         )
         if health is not None:

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from aegis_cluster.basics.quantities import rough_duration
 from aegis_cluster.cli.connection import Output, cluster_command, empty_list_message
 from aegis_cluster.cli.output.tables import show
 from aegis_cluster.cli.output.terminal import say
-from aegis_cluster.monitoring.explain.findings import seconds
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -37,7 +37,9 @@ async def list_command(engine: StreamingEngine, only_open: bool) -> Output:
     listings = [t for t in await engine.list_transactions() if t.state != "idle" or not only_open]
     rows = []
     for listed in listings:
-        since = seconds(round(listed.open_seconds * 1000)) if listed.state != "idle" else None
+        since = (
+            rough_duration(round(listed.open_seconds * 1000)) if listed.state != "idle" else None
+        )
         rows.append(
             (listed.transactional_id, listed.state, since, listed.partitions, listed.client)
         )
@@ -87,8 +89,8 @@ def _show(described: TransactionDescription) -> None:
     )
     if described.partitions:
         say(
-            f"open for {seconds(round(described.open_seconds * 1000))} of at most"
-            f" {seconds(round(described.timeout_seconds * 1000))}, with"
+            f"open for {rough_duration(round(described.open_seconds * 1000))} of at most"
+            f" {rough_duration(round(described.timeout_seconds * 1000))}, with"
             f" {', '.join(map(str, described.partitions))}"
         )
     if described.waiting:

@@ -1,11 +1,14 @@
-"""The text format of Prometheus, version 0.0.4."""
+"""Metrics, and their text for Prometheus."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
+from types import SimpleNamespace
 from typing import Final
+
+import prometheus_client
 
 _SUFFIX: Final = "__suffix__"
 """Among the labels of a sample, the end of its name."""
@@ -40,29 +43,13 @@ class Metric:
 
 def render(metrics: Iterable[Metric]) -> str:
     """The text of all metrics that have samples."""
-    return "".join(
-        head_of(metric) + "".join(line_of(metric, *sample) for sample in metric.samples)
-        for metric in metrics
-        if metric.samples
-    )
+    families = [_family_of(metric) for metric in metrics if metric.samples]
+    return prometheus_client.generate_latest(SimpleNamespace(collect=lambda: families)).decode()
 
 
-def head_of(metric: Metric) -> str:
-    return f"# HELP {metric.name} {_escaped(metric.help)}\n# TYPE {metric.name} {metric.kind}\n"
-
-
-def line_of(metric: Metric, labels: dict[str, str], value: float) -> str:
-    own = {name: label for name, label in labels.items() if name != _SUFFIX}
-    return f"{metric.name}{labels.get(_SUFFIX, '')}{_labels(own)} {value}\n"
-
-
-def _labels(labels: dict[str, str]) -> str:
-    if not labels:
-        return ""
-    quoted = (f'{name}="{_escaped(value, quotes=True)}"' for name, value in labels.items())
-    return f"{{{','.join(quoted)}}}"
-
-
-def _escaped(text: str, *, quotes: bool = False) -> str:
-    text = text.replace("\\", r"\\").replace("\n", r"\n")
-    return text.replace('"', r"\"") if quotes else text
+def _family_of(metric: Metric) -> prometheus_client.Metric:
+    family = prometheus_client.Metric(metric.name.removesuffix("_total"), metric.help, metric.kind)
+    for labels, value in metric.samples:
+        own = {name: label for name, label in labels.items() if name != _SUFFIX}
+        family.add_sample(metric.name + labels.get(_SUFFIX, ""), own, value)
+    return family

@@ -12,7 +12,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.http.access import SEE_NODES
-from aegis_cluster.http.metrics.text import head_of, line_of
+from aegis_cluster.http.metrics.text import render
 from aegis_cluster.security.acl.model import ADMINISTER, Kind, Mode, Operation, Permission
 from aegis_cluster.security.acl.rules import decide
 
@@ -33,20 +33,18 @@ PLAIN: Final = frozenset(
 """The labels that name nothing which has permissions, or only what other labels name too."""
 
 
+def _sections_of(metric: Metric) -> tuple[str, list[tuple[Iterable[Permission], str]]]:
+    """Return the lines HELP and TYPE, and the text of each run of samples with the same needs."""
+    about, kind, *lines = (f"{line}\n" for line in render([metric]).split("\n")[:-1])
+    runs = groupby(zip(metric.samples, lines, strict=True), lambda pair: _needs(pair[0][0]))
+    return about + kind, [(needs, "".join(line for _, line in run)) for needs, run in runs]
+
+
 class RenderedMetrics:
     """Rendered once for all users, in sections that need the same permissions."""
 
     def __init__(self, metrics: Iterable[Metric]) -> None:
-        self._metrics = [
-            (
-                head_of(metric),
-                [
-                    (needs, "".join(line_of(metric, *sample) for sample in samples))
-                    for needs, samples in groupby(metric.samples, lambda sample: _needs(sample[0]))
-                ],
-            )
-            for metric in metrics
-        ]
+        self._metrics = [_sections_of(metric) for metric in metrics if metric.samples]
 
     def text_for(self, visit: RequestAccess) -> str:
         acls = visit.authorizer.acls()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from aegis_cluster.monitoring.explain.findings import seconds
+from aegis_cluster.basics.quantities import rough_duration
 
 ATTENTION_MS: Final = 3_600_000
 MORE_MEMORY: Final = "Give the node more memory, or lower `memory` or `shards`."
@@ -24,5 +24,5 @@ def sentences(deaths: Sequence[Mapping[str, Any]]) -> list[str]:
     sentences = []
     for what, ago_ms in ages.items():
         times = f" {len(ago_ms)} times, last" if len(ago_ms) > 1 else ""
-        sentences.append(f"{what[0].upper()}{what[1:]},{times} {seconds(min(ago_ms))} ago.")
+        sentences.append(f"{what[0].upper()}{what[1:]},{times} {rough_duration(min(ago_ms))} ago.")
     return sentences

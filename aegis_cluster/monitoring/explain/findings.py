@@ -76,14 +76,3 @@ def pluralize(count: int, what: str, verb: str = "") -> str:
 def is_or_are(count: int) -> str:
     """The verb for a count."""
     return "is" if count == 1 else "are"
-
-
-def seconds(ms: int) -> str:
-    """A duration in words, roughly."""
-    if ms < 10_000:
-        return f"{ms / 1000:.1f} s"
-    if ms < 120_000:
-        return f"{ms // 1000} s"
-    if ms < 7_200_000:
-        return f"{ms // 60_000} min"
-    return f"{ms // 3_600_000} h" if ms < 172_800_000 else f"{ms // 86_400_000} d"

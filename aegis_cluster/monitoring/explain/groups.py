@@ -8,13 +8,13 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.quantities import rough_duration
 from aegis_cluster.limits import GROUP_MEMBERS_MAX
 from aegis_cluster.monitoring.explain.findings import (
     Finding,
     blocking_finding,
     join_names,
     pluralize,
-    seconds,
 )
 from aegis_cluster.monitoring.explain.partitions import behind_transaction, without_leader
 from aegis_cluster.wire.growth import end_of
@@ -269,7 +269,8 @@ def _dying_members(observed: ObservedGroup) -> Iterator[Finding]:
         why = "is silent" if member.connected else "has lost its connection"
         yield Finding(
             "member_expiring",
-            f"{_described(member)} {why} and counts as dead in {seconds(member.silent_until_ms)};"
+            f"{_described(member)} {why} and counts as dead in"
+            f" {rough_duration(member.silent_until_ms)};"
             f" then its {pluralize(len(member.assigned), 'partition')} go to others.",
             "If its process is gone, wait. If it runs, check its connection to the cluster.",
             blocks=bool(member.assigned),
@@ -366,7 +367,7 @@ def _stuck(observed: ObservedGroup) -> Iterator[Finding]:
 
 def _not_committing(member: MemberDescription, held: list[ObservedProgress]) -> Finding:
     ages = [read.committed_ms_ago for read in held if read.committed_ms_ago is not None]
-    since = f"for {seconds(min(ages))}" if ages else "yet"
+    since = f"for {rough_duration(min(ages))}" if ages else "yet"
     why = "so its handler is slow or stuck, or does not call ack()"
     do = (
         f"Look at that process, {member.client or member.member_id}. If you restart it, another"
@@ -403,7 +404,7 @@ def _trend(observed: ObservedGroup) -> Iterator[Finding]:
             "Add members, up to one for each partition, or make the handler faster.",
         )
     elif moved > grew:
-        eta = seconds(round(lag / (moved - grew) * 1000))
+        eta = rough_duration(round(lag / (moved - grew) * 1000))
         yield Finding(
             "catching_up",
             f"The group reads {moved:.0f} messages/s and {grew:.0f}/s come in: no lag in {eta}.",

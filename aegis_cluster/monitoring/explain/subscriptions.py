@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from aegis_cluster.basics.quantities import rough_duration
 from aegis_cluster.client.subscriptions.notices import LIMIT_OPTIONS, limit_in_words
 from aegis_cluster.monitoring.explain.findings import (
     Finding,
@@ -13,7 +14,6 @@ from aegis_cluster.monitoring.explain.findings import (
     is_or_are,
     join_names,
     pluralize,
-    seconds,
 )
 from aegis_cluster.monitoring.explain.partitions import behind_transaction, without_leader
 
@@ -150,7 +150,8 @@ def _busy(observed: ObservedSubscription) -> Iterator[Finding]:
             f"The consumers of the {observed.label} settled no messages: {holders}. Their handlers"
             " are"
             f" slow or stuck, or do not call ack(). {pluralize(observed.lag, 'message', 'wait')}.",
-            f"Messages go to another consumer {seconds(observed.state.config.ack_timeout_ms)} after"
+            "Messages go to another consumer"
+            f" {rough_duration(observed.state.config.ack_timeout_ms)} after"
             " their delivery. Add consumers, or raise max_in_flight, the limit of each.",
             who=tuple(consumer.name for consumer in consumers),
         )

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from aegis_cluster.basics.quantities import rough_duration
 from aegis_cluster.monitoring.explain.findings import (
     Finding,
     blocking_finding,
     join_names,
     pluralize,
-    seconds,
 )
 from aegis_cluster.monitoring.explain.partitions import without_leader
 
@@ -47,12 +47,12 @@ def _idle(state: TransactionDescription) -> Finding:
 def _open(state: TransactionDescription) -> Finding:
     name = state.transactional_id
     where = f" in {join_names(map(str, state.partitions))}" if state.partitions else ""
-    left = seconds(round(max(0.0, state.timeout_seconds - state.open_seconds) * 1000))
+    left = rough_duration(round(max(0.0, state.timeout_seconds - state.open_seconds) * 1000))
     return Finding(
         "open",
         f"{state.client or 'Its producer'} has had a transaction of {name} open{where} for"
-        f" {seconds(round(state.open_seconds * 1000))}: readers of committed records wait there. It"
-        f" is aborted in {left} unless its producer ends it.",
+        f" {rough_duration(round(state.open_seconds * 1000))}: readers of committed records"
+        f" wait there. It is aborted in {left} unless its producer ends it.",
         f"Check whether that producer still works; `aegis txn abort {name}` ends it now.",
         blocks=bool(state.partitions),
         who=(state.client,) if state.client else (),

@@ -16,7 +16,7 @@ import os
 import shutil
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster import limits
@@ -24,6 +24,7 @@ from aegis_cluster.basics.project import NODES_DIRECTORY
 from aegis_cluster.config import BASE_PORT_MIN, PORT_MAX, HostPort, NodeAddress, port_span
 from aegis_cluster.errors import ConfigError, NotReady, StorageFailed
 from aegis_cluster.host import owners, system
+from aegis_cluster.host.replacing import replacing
 from aegis_cluster.node.directory.address_file import read_address_book
 from aegis_cluster.node.directory.identity import (
     IDENTITY_NAME,
@@ -389,18 +390,14 @@ def prepare_remote_storage(location: str) -> None:
 
 def write(changes: Sequence[FileEdit]) -> None:
     """Write the files of prepared changes. Their nodes must not run."""
-    written = []
-    for change in changes:
-        file = change.node.file.resolve()
-        temporary = file.with_suffix(".tmp")
-        temporary.write_text(change.text, encoding="utf-8")
-        owners.give(temporary)
-        if file.exists():
-            shutil.copymode(file, temporary)
-        written.append((temporary, file))
-    # A full disk raises an error above, before any file has its final name.
-    for temporary, file in written:
-        temporary.replace(file)
+    with ExitStack() as stack:  # a full disk raises an error before any file has its final name
+        for change in reversed(changes):
+            file = change.node.file.resolve()
+            temporary = stack.enter_context(replacing(file))
+            temporary.write_text(change.text, encoding="utf-8")
+            owners.give(temporary)
+            if file.exists():
+                shutil.copymode(file, temporary)
 
 
 def _highest_with_data(directory: Path) -> int:

@@ -53,10 +53,10 @@ def test_a_wall_clock_is_compared_with_those_of_the_other_nodes(table: ViewTable
     sentences = {node: clock_problem(ahead) for node, ahead in table.clocks_ahead().items()}
     assert sentences[1] is sentences[3] is clock_problem(None) is None
     assert sentences[2] is not None
-    assert sentences[2].startswith("The clock is 2.0 days ahead of the other nodes'.")
+    assert sentences[2].startswith("The clock is 47 h ahead of the other nodes'.")
     behind = clock_problem(-7_200_000)
     assert behind is not None
-    assert "2.0 hours behind" in behind
+    assert "2 h behind" in behind
 
 
 def test_a_node_that_is_gone_for_long_is_forgotten(table: ViewTable) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 import socket
 import time
 from typing import TYPE_CHECKING, Any
@@ -76,7 +77,9 @@ def test_all_nodes_report_a_wrong_clock(views: Views) -> None:
     for node, view in views.views.items():
         ahead_ms = -172_800_000 if node == 2 else 0
         view.announcement = {**view.announcement, "wall_ms": time.time_ns() // 1_000_000 + ahead_ms}
-    views.until(lambda: any("2.0 days behind" in said for said in views.logged), "it says so")
+    views.until(
+        lambda: any(re.search("is (2 d|47 h) behind", said) for said in views.logged), "it says so"
+    )
     for view in views.views.values():
         nodes = {each["node"]: each for each in view.described()["nodes"]}
         assert nodes[2]["clock_ahead_ms"] < -172_000_000

@@ -7,9 +7,10 @@ from dataclasses import replace
 import pytest
 
 from aegis_cluster import PersistentConfig, SubscriptionDescription
+from aegis_cluster.basics.quantities import rough_duration
 from aegis_cluster.client.subscriptions.persistent import SubscriptionConsumer
 from aegis_cluster.ids import TopicPartition
-from aegis_cluster.monitoring.explain.findings import join_names, pluralize, seconds
+from aegis_cluster.monitoring.explain.findings import join_names, pluralize
 from aegis_cluster.monitoring.explain.partitions import ObservedPartition, ObservedReplica
 from aegis_cluster.monitoring.explain.subscriptions import (
     ObservedSubscription,
@@ -99,7 +100,7 @@ def test_lists_counts_and_durations_are_put_into_words() -> None:
         "a, b, c, d and 3 more",
     ]
     assert (pluralize(1, "node"), pluralize(0, "node")) == ("1 node", "0 nodes")
-    assert [seconds(ms) for ms in (1_234, 64_000, 300_000, 9_000_000)] == [
+    assert [rough_duration(ms) for ms in (1_234, 64_000, 300_000, 9_000_000)] == [
         "1.2 s",
         "64 s",
         "5 min",

@@ -330,6 +330,6 @@ def test_a_backup_is_restored_into_waiting_nodes(machines):
     wait_until(has_replicas, "the replicas", 120)
     machines.ready()
     with urllib.request.urlopen(f"http://127.0.0.1:{machines.port + 9}/metrics/node") as page:
-        assert b'aegis_gateway_table_entries{gateway="kafka",table="groups"} 0' in page.read()
+        assert b'aegis_gateway_table_entries{gateway="kafka",table="groups"} 0.0' in page.read()
     machines.stop(2, wipe=True)
     assert "first" in machines.read(**credential)
