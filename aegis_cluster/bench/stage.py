@@ -116,6 +116,7 @@ async def running_stage(
     nodes: int = NODES,
     shards: int = 1,
     kafka: bool = False,
+    http: bool = False,
     secure: bool = False,
     tls: tuple[Path, Path] | None = None,
     kafka_login: bool = True,
@@ -123,7 +124,7 @@ async def running_stage(
     """Start nodes with their data in `directory`, and stop them at the end.
 
     probe: asks one node for the status of the cluster.
-    kafka: whether the nodes serve Kafka clients, too.
+    kafka, http: whether the nodes serve these clients, too.
     secure: whether they have keys; the settings must then name those of the client.
     tls: the certificate and the key of their gateways.
     kafka_login: whether nodes with keys ask Kafka's clients for one.
@@ -133,6 +134,8 @@ async def running_stage(
     wanted = ClusterOptions(
         nodes, shards, base_port, secure, kafka, base_port + 150 if kafka else None
     )
+    if http:
+        wanted = wanted._replace(http=True, http_port=base_port + 160, http_ui=True)
     for node in ensure_nodes(directory, wanted):
         text = node.file.read_text(encoding="utf-8")
         changed = text.replace('durability = "fsync"', f'durability = "{durability}"')

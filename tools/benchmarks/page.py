@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.bench.report import markdown, number
 from chaos.rolling.programs import ROOT
+from tools.benchmarks.matrix.table import table
 from tools.benchmarks.picture import BROKERS, ENCRYPTED, PLAIN, plot
 from tools.benchmarks.rows import ROWS, WAITING
 from tools.benchmarks.sides import (
@@ -300,6 +301,10 @@ def _scaling(rows: Rows) -> list[dict[str, str]]:
     ]
 
 
+def _matrix(rows: Rows) -> str:
+    return _right(table(rows["matrix"]["interfaces"]), first=1) if "matrix" in rows else ""
+
+
 def _runs(rows: Rows, names: Iterable[str]) -> str:
     """Where, when and with what these rows were measured."""
     runs = defaultdict(list)
@@ -325,7 +330,7 @@ def report(results: Mapping[str, Rows]) -> str:
     texts = []
     for durability, rows in results.items():
         texts += [f"Durability: {durability}", _runs(rows, rows), _table(_lines(rows, ROWS))]
-        texts += [_table(_scaling(rows)), _counts(rows)]
+        texts += [_table(_scaling(rows)), _counts(rows), _matrix(rows)]
         for name in (name for name in ROWS if name in rows):
             turns = rows[name]["turns"]
             columns = {

@@ -22,6 +22,7 @@ from tools.benchmarks import (
     workflows,
 )
 from tools.benchmarks.later import Figure
+from tools.benchmarks.matrix import run as matrix
 from tools.benchmarks.ours import nodes_in
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ NAMES: Final = (
     "shards",
     "import",
     "tiering",
+    "matrix",
 )
 SCENARIOS: Final = (
     "read_batches", "partitions", "exactly_once", "rebalance", "subscription",
@@ -58,6 +60,8 @@ async def measure(name: str, place: Path, how: How) -> dict[str, Any]:
         async with nodes_in(place) as stage:
             frozen_s = sorted(await pause_leader(stage, 3))[1]
         return {"report": report.to_json(), "frozen_s": frozen_s}
+    if name == "matrix":
+        return {"interfaces": await matrix.measure(place, how.seconds, rounds, how.notify)}
     if name == "later":
         figures = await later.figures(place, rounds, how.notify)
     elif name == "backlog":
