@@ -1,8 +1,9 @@
-"""Fuzzes the compiled codec under AddressSanitizer, and compares it with the one in Python.
+"""Fuzzes the compiled codec under AddressSanitizer, and compares it with its uncompiled source.
 
     python -m chaos.codec --minutes 30
 
-A case calls every function with generated input, most of it damaged or of a wrong type.
+A case calls every function with generated input, most of it damaged or of a wrong type. Compiled,
+integers overflow and positions are not checked, so the same source may give other results.
 """
 
 from __future__ import annotations
@@ -19,17 +20,20 @@ import tempfile
 import time
 from collections import Counter
 from contextlib import suppress
+from copy import deepcopy
+from datetime import UTC, datetime
+from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
 
 from aegis_cluster.client.message import ReceivedMessage
 from aegis_cluster.errors import CorruptRecord
-from aegis_cluster.wire import plain_codec
-from aegis_cluster.wire.exact_json import READ_STORED
+from aegis_cluster.wire.codec import source as uncompiled
 from aegis_cluster.wire.layout import APPEND_TIME_BIT, BATCH_HEADER_BYTES, BatchHeader
 from aegis_cluster.wire.partitioner import PARTITIONERS
-from aegis_cluster.wire.payload import EncodedPayload, decode_key, decode_payload
-from aegis_cluster.wire.records import IS_JSON, IS_TEXT, Decoders, KeyPlace, RecordColumns
+from aegis_cluster.wire.payload import EncodedPayload, decoders
+from aegis_cluster.wire.records import IS_JSON, IS_TEXT, KeyPlace, RecordColumns
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,7 +42,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.records import Row
 
 SANITIZERS: Final = ("-O1", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
-DECODERS: Final = Decoders(decode_key, decode_payload, READ_STORED.get())
+DECODERS: Final = decoders()
 _SIZES: Final = (0, 1, 2, 3, 4, 5, 7, 31, 32, 33, 63, 64, 65, 200, 8_191, 8_192)
 _TIMES: Final = (0, 1, 63, 64, 1_700_000_000_000, 1_700_000_000_001, 2**62)
 _EXTREMES: Final = (-(2**63), -1, 0, 2**31 - 1, 2**63 - 1)
@@ -49,7 +53,7 @@ _TEXTS: Final = (
 _HEADERS: Final = (
     IS_JSON, IS_JSON, IS_TEXT, ("aegis", None), ("aegis", b"?"), ("aegis-key", b"b"),
     ("aegis-key", b""), ("aegis-types", b"{}"), ("aegis-types", b""), ("aegisx", b"1"), ("", None),
-    ("late", b"31"), ("ä€", b"\xff"),
+    ("late", b"31"), ("ä€", b"\xff"), ("aegis-types", b'{"values":"decimal"}'),
 )  # fmt: skip
 _VARINTS: Final = (
     b"\x00", b"\x01", b"\x03", b"\x7e", b"\x7f", b"\x80", b"\x80\x00", b"\xff" * 4 + b"\x07",
@@ -59,7 +63,8 @@ _VARINTS: Final = (
 _ATOMS: Final = (
     None, True, 0, -1, 2**63 - 1, 2**63, -(2**63), 1.5, float("nan"), float("inf"), "", "text", "ä",
     "\ud800", "aegis", b"", b"bytes", bytearray(b"array"), (), EncodedPayload(b"1", [IS_JSON]),
-    EncodedPayload(None, (), ValueError()),
+    EncodedPayload(None, (), ValueError()), Decimal("1.50"), UUID(int=1), "1.5", "decimal",
+    datetime(2026, 1, 1, tzinfo=UTC),
 )  # fmt: skip
 
 
@@ -132,7 +137,7 @@ def _outcome(function: Callable[..., Any], *arguments: Any) -> Any:
     try:
         return function(*arguments)
     except ValueError as error:
-        return str(error).partition(":")[0]  # of several faults in a record, each may name another
+        return str(error)
 
 
 def written(codec: Any, rows: list[Row], limits: tuple[int, int, int]) -> tuple[Any, ...]:
@@ -174,6 +179,8 @@ def encoded(codec: Any, rows: list[Row], message: list[Any], size: int) -> list[
         codec.usual_row(*message),
         queue.add_usual(*message[1:], size or None) and queue.items[0][1:],
         codec.is_plain_json(message[1]),
+        codec.fits(_plan(codec), message[1]),
+        repr(codec.restored(deepcopy(message[1]), message[3] or ["decimal"])),
         codec.seconds_to_ms([size, size / 2000, -size / 2000], -4, 8_192_000),
         codec.seconds_to_ms([message[1]], -(2**50), 2**50),
         [(codec.murmur2(key or b""), codec.fnv1a(key or b"")) for key in keys],
@@ -182,6 +189,18 @@ def encoded(codec: Any, rows: list[Row], message: list[Any], size: int) -> list[
         [(codec.row_bytes(row), queue.add(row), queue.left) for row in rows],
         codec.are_shallow([row[2] or b"" for row in rows]),
     ]
+
+
+def _plan(codec: Any) -> tuple[Any, ...]:
+    """Return a plan with a rule of each class."""
+    pair = codec.TupleRule(tuple)
+    items = codec.ItemsRule(list)
+    entries = codec.DictRule(dict)
+    fields = codec.FieldsRule(EncodedPayload, [], ["value"], False)
+    plan = (*map(codec.ScalarRule, (str, int, float, bytes, Decimal)), pair, items, entries, fields)
+    for rule, count in ((pair, 2), (items, 1), (entries, 2), (fields, 1)):
+        rule.parts.extend([plan] * count)
+    return plan
 
 
 def misuse(codec: Any, rng: random.Random) -> None:
@@ -217,7 +236,13 @@ def misuse(codec: Any, rng: random.Random) -> None:
         (codec.read_columns, header, b"\x0c\0\0\0\1\1\0"),
         (codec.validate, header, b""),
         (codec.read_arrow, [(header, some_object(rng))]),
-        (codec.are_shallow, [b"["]),
+        (codec.are_shallow, [some_object(rng)]),
+        (codec.fits, (some_object(rng),), some_object(rng)),
+        (codec.fits, (rng.choice((codec.ItemsRule, codec.DictRule))(dict),), {"a": 1}),
+        (codec.fits, (codec.FieldsRule(Counter, [], ["a"], True),), Counter()),
+        (codec.are_equal, some_object(rng), some_object(rng), lambda _: None, 0),
+        (codec.JsonReader(bytes, some_object(rng)), b"1"),
+        (codec.decoded_payloads, [some_object(rng)], [some_object(rng)], DECODERS),
         (messages, rng.choice((ReceivedMessage, int)), None, columns, 0, DECODERS),
     ]
     for function, *arguments in calls:
@@ -228,7 +253,7 @@ def misuse(codec: Any, rng: random.Random) -> None:
 
 
 def run_case(codec: Any, seed: int, damages: int = 8, uncompared: int = 0) -> Counter[str]:
-    """Raises `AssertionError` if the codec differs from the one in Python.
+    """Raises `AssertionError` if the codec differs from its uncompiled source.
 
     damages: how many damaged forms of the batch both read.
     uncompared: how many more only this codec reads, which is quicker.
@@ -239,7 +264,7 @@ def run_case(codec: Any, seed: int, damages: int = 8, uncompared: int = 0) -> Co
 
     def compared(function: Callable[..., Any], *arguments: Any) -> Any:
         result = function(codec, *arguments)
-        if result != (expected := function(plain_codec, *arguments)):
+        if result != (expected := function(uncompiled, *arguments)):
             raise AssertionError(f"Seed {seed}, {function.__name__}: {result} != {expected}")
         return result
 
@@ -269,7 +294,7 @@ def run_case(codec: Any, seed: int, damages: int = 8, uncompared: int = 0) -> Co
 
 
 def fuzz(path: Path, first_seed: int, minutes: float) -> None:
-    spec = importlib.util.spec_from_file_location("aegis_cluster.wire.compiled_codec", path)
+    spec = importlib.util.spec_from_file_location("aegis_cluster.wire.codec.compiled", path)
     assert spec is not None
     assert spec.loader is not None
     codec = importlib.util.module_from_spec(spec)

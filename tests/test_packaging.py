@@ -8,7 +8,7 @@ import subprocess
 import sys
 import sysconfig
 import tomllib
-from typing import TYPE_CHECKING
+from pathlib import Path
 from zipfile import ZipFile
 
 import pytest
@@ -16,10 +16,7 @@ from packaging.tags import sys_tags
 from packaging.utils import parse_wheel_filename
 
 from tools import backend
-from tools.backend import ROOT, archives, translation
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from tools.backend import ROOT, archives, extension, translation
 
 
 def run(place: Path, *command: object, **variables: str) -> str:
@@ -106,14 +103,14 @@ def test_a_plain_build_wants_cython_only_if_it_can_compile(
 
 
 @pytest.mark.system
-def test_an_sdist_gives_a_wheel_with_the_codec_its_source_and_its_stubs(tmp_path):
+def test_an_sdist_gives_a_wheel_with_the_codec_and_its_sources(tmp_path):
     modules = ["aegis_cluster/__init__.py", "aegis_cluster/versions.py", "aegis_cluster/wire"]
     source = unpacked_sdist(tmp_path, *modules)
     run(source, sys.executable, "-c", "import tools.backend as b; b.build_wheel('..')")
     (path,) = tmp_path.glob("*.whl")
     with ZipFile(path) as wheel:
-        suffixes = {name.rpartition(".")[2] for name in wheel.namelist() if "compiled_" in name}
-    assert suffixes == {"pyi", "pyx", "so"}
+        names = {Path(name).name for name in wheel.namelist() if "/wire/codec/" in name}
+    assert names == {"__init__.py", "machine.py", *extension.SOURCES, extension.MODULE.name}
     assert "-any" not in path.name
 
 

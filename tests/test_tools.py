@@ -39,8 +39,9 @@ def project(tmp_path: Path) -> Path:
     for name in ("lib.sh", "constraints.txt"):
         shutil.copy(TOOLS / name, found / "tools")
     shutil.copy(TOOLS.parent / "pyproject.toml", found)
-    (found / "aegis_cluster/wire").mkdir(parents=True)
-    (found / "aegis_cluster/wire/compiled_codec.pyx").touch()
+    (found / "aegis_cluster/wire/codec").mkdir(parents=True)
+    for name in ("source.py", "source.pxd"):
+        (found / "aegis_cluster/wire/codec" / name).touch()
     return found
 
 
@@ -123,9 +124,10 @@ def test_an_environment_is_updated_when_other_libraries_are_pinned(project: Path
     assert ensured(project) == "installed\n"
 
 
-def test_an_environment_is_updated_when_the_codec_has_changed(project: Path) -> None:
+@pytest.mark.parametrize("name", ["source.py", "source.pxd"])
+def test_an_environment_is_updated_when_the_codec_has_changed(project: Path, name: str) -> None:
     ensured(project)
-    (project / "aegis_cluster/wire/compiled_codec.pyx").write_text("# edited\n")
+    (project / "aegis_cluster/wire/codec" / name).write_text("# edited\n")
     assert ensured(project) == "installed\n"
 
 

@@ -89,7 +89,7 @@ print(os.path.realpath(sys.executable))' 2>/dev/null); then
 
 # Prints a checksum of what the environment is made from. If it has changed, the environment is updated.
 environment_stamp() {
-    cat "$ROOT/pyproject.toml" "$ROOT/tools/constraints.txt" "$ROOT"/aegis_cluster/wire/*.pyx | cksum
+    cat "$ROOT/pyproject.toml" "$ROOT/tools/constraints.txt" "$ROOT"/aegis_cluster/wire/codec/*.{py,pxd} | cksum
 }
 
 # Tells whether the environment is where it was made. Its files contain its path, so after a move or a copy

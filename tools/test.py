@@ -31,7 +31,7 @@ FILES_SHOWN: Final = 10
 IN_CI: Final = {
     "static": "format, lint, types, layers, links, the site; a failure ends the run",
     "base": "some tests of every feature, and kills of real nodes",
-    "codec": "the users of the record codec again, with the one in Python",
+    "codec": "the users of the record codec again, with it uncompiled",
     "unit": "all other tests within one process",
     "simulation": "seeds of each workload, and the whole application",
     "processes": "real nodes, commands, pages and faults",
@@ -160,7 +160,7 @@ def stages(chosen: Sequence[str], installs: bool, is_narrowed: bool = False) -> 
             steps.insert(0, Step("compiling ahead", ahead, is_beside=True))
         yield Stage(", ".join(shared), steps, has_servers=has_servers)
     if "codec" in chosen and not is_narrowed:  # without a compiler, all tests use that codec
-        yield Stage("Python codec", [with_python_codec()])
+        yield Stage("uncompiled codec", [with_python_codec()])
     if "kubernetes" in chosen:  # its pods come first on every core, so other tests would starve
         yield Stage("kubernetes", [pytest(["kubernetes"], workers=0)], has_servers=True)
     if "versions" in chosen:

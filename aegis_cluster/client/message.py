@@ -30,12 +30,12 @@ from aegis_cluster.basics.text.attribute_hints import MistakenAttribute
 from aegis_cluster.client import tracing
 from aegis_cluster.errors import Misuse
 from aegis_cluster.wire.codec import codec
-from aegis_cluster.wire.exact_json import READ_STORED
 from aegis_cluster.wire.payload import (
     TASK_HEADER,
     bytes_of,
     decode_key,
     decode_payload,
+    decoders,
     encode_key,
     encode_payload,
     without_wrong_headers,
@@ -490,7 +490,7 @@ def to_row(
         message = message.payload
     tracer = tracing.tracer
     if timestamp is None and tracer is None:
-        # The fast path for built-in types, which returns None for any other message.
+        # The fast path for usual values, which returns None for any other message.
         row = codec.usual_row(now_ms, message, key, headers)
         if row is not None:
             return row
@@ -564,11 +564,15 @@ def from_columns(
     source: Redelivery | None,
     start: int = 0,
     kind: type[ReceivedMessage] = ReceivedMessage,
+    typed: Decoders | None = None,
 ) -> Iterator[ReceivedMessage]:
     """Decode records to messages, from an index on. The iterator raises `CorruptRecord` at a
-    record that does not decode."""
-    decoders = Decoders(decode_key, decode_payload, READ_STORED.get())
-    return codec.iter_messages(kind, (topic, partition, source), columns, start, decoders)
+    record that does not decode.
+
+    typed: the decoders of a reader with a type.
+    """
+    place = topic, partition, source
+    return codec.iter_messages(kind, place, columns, start, typed or decoders())
 
 
 def header_from(content: bytes | None) -> str | bytes:

@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 from aegis_cluster.wire.batch import body_of, check_stored, undecodable
 from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.layout import batch_header
-from aegis_cluster.wire.plain_codec import arrow_buffers
+from aegis_cluster.wire.records import TYPES_HEADER
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.layout import BatchHeader, Bytes
@@ -85,7 +85,14 @@ class Rows(NamedTuple):
 
     @classmethod
     def of(cls, batch: RecordColumns) -> Rows:
-        return cls.in_buffers(arrow_buffers([batch]))
+        headers = (header for headers in batch.headers for header in headers)
+        return cls(
+            np.array(batch.offsets, np.int64),
+            np.array(batch.timestamps, np.int64),
+            BinaryColumn.of(batch.keys),
+            BinaryColumn.of(batch.values),
+            list(dict.fromkeys(data for name, data in headers if name == TYPES_HEADER and data)),
+        )
 
     @classmethod
     def in_buffers(cls, buffers: ArrowBuffers) -> Rows:

@@ -177,7 +177,7 @@ def with_header(batch: Bytes, header: BatchHeader) -> bytes:
 class BatchBuilder:
     """Packs records into one batch, so that a producer can watch its size.
 
-    codec: `plain_codec` or `compiled_codec`; None: the one in use.
+    codec: the extension, or its source; None: the one in use.
     """
 
     def __init__(self, *, compression: str = "none", codec: Any = None) -> None:

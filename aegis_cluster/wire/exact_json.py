@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from aegis_cluster.wire.types import restored
+from aegis_cluster.wire.codec import codec
 
 _FLOAT_DIGITS: Final = 15
 
@@ -93,7 +93,7 @@ def typed(value: Any) -> Any:
     """A copy of a `DeclaredValue` value that has its types; any other value itself."""
     declaration = types_in(value) or {}
     types = declaration.get("model") or declaration.get("values")
-    return restored(read(write(value)), types) if types else value
+    return codec.restored(read(write(value)), types) if types else value
 
 
 def _as_read(value: object) -> msgspec.Raw | str:

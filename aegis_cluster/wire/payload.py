@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import groupby, repeat
 from math import isfinite
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -29,6 +29,7 @@ from aegis_cluster import limits
 from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.text.suggestions import json_hint
 from aegis_cluster.errors import CorruptRecord, MessageTooLarge, UnsupportedPayload
+from aegis_cluster.wire import exact_json
 from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.exact_json import (
     READ_STORED,
@@ -39,7 +40,7 @@ from aegis_cluster.wire.exact_json import (
 )
 from aegis_cluster.wire.json_batches import read_all
 from aegis_cluster.wire.models.kinds import is_model
-from aegis_cluster.wire.models.writing import encode_model
+from aegis_cluster.wire.models.writing import encode_model, encoder_of, shown
 from aegis_cluster.wire.records import IS_JSON as IS_JSON
 from aegis_cluster.wire.records import IS_TEXT as IS_TEXT
 from aegis_cluster.wire.records import KEY_HEADER as KEY_HEADER
@@ -47,9 +48,9 @@ from aegis_cluster.wire.records import PAYLOAD_HEADER as PAYLOAD_HEADER
 from aegis_cluster.wire.records import RESERVED_HEADERS as RESERVED_HEADERS
 from aegis_cluster.wire.records import TASK_HEADER as TASK_HEADER
 from aegis_cluster.wire.records import TYPES_HEADER as TYPES_HEADER
-from aegis_cluster.wire.records import Encoded
+from aegis_cluster.wire.records import Decoders, Encoded
 from aegis_cluster.wire.records import Header as Header
-from aegis_cluster.wire.types import DICTS, restored, text_of, type_name, type_of, types_of
+from aegis_cluster.wire.types import DICTS, Declaration, text_of, type_name, type_of, types_of
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.types import Key, Types
@@ -66,6 +67,7 @@ _PLAIN_TYPES: Final = frozenset({str, bool, type(None)})
 _FLAT_TYPES: Final = _PLAIN_TYPES | {int, float}
 _JSON_TYPES: Final = _FLAT_TYPES | {list, dict}
 _INTEGER_USUAL: Final = 2**63
+_CLASSES_MAX: Final = 1_024
 _HALF_A_PAIR: Final = "which holds half a surrogate pair, and UTF-8 cannot carry that."
 
 _BASE_VALUES: Final[dict[type[Any], Callable[[Any], Any]]] = {
@@ -83,19 +85,6 @@ _JSON_BASES: Final[tuple[type[Any], ...]] = (str, int, float, list, *DICTS)
 
 _WRITE: Final = msgspec.json.Encoder().encode
 _reader: Final = READ_STORED.get
-
-
-class Declaration(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A writer's declaration of the types in its JSON.
-
-    values: the `Types` that every reader gets back.
-    model: these and those of models' fields, which stay text for readers without a type.
-    name: of the class, if the whole is a model.
-    """
-
-    values: Any = None
-    model: Any = None
-    name: str | None = None
 
 
 _UNDECLARED: Final = Declaration()
@@ -199,13 +188,16 @@ def _base_values(value: Any, name: str) -> Any:
     return text_of(value)
 
 
-@lru_cache(1024)
+@lru_cache(_CLASSES_MAX)
 def _writer(kind: Any) -> tuple[Callable[[Any, str], bytes], bytes]:
     """Return the function that encodes the models of a class, and their declaration."""
     from aegis_cluster.wire.models.checking import check_model  # few programs need these
+    from aegis_cluster.wire.models.planning import planned_json
     from aegis_cluster.wire.models.schema import types_of_fields
 
     def write(model: Any, name: str) -> bytes:
+        if (data := planned_json(model)) is not None:
+            return data
         data = _within_depth(encode_model(model, name), name)
         check_model(model, data, name)
         return data
@@ -215,8 +207,7 @@ def _writer(kind: Any) -> tuple[Callable[[Any, str], bytes], bytes]:
 
 def _within_depth(data: bytes, name: str) -> bytes:
     """Return the JSON of a value with models, unless readers would refuse it."""
-    most = limits.PAYLOAD_DEPTH_MAX
-    if len(data) > 2 * most and data.count(b"[") + data.count(b"{") > most:
+    if not codec.are_shallow((data,)):
         try:
             _decode_json(data)
         except (ValueError, RecursionError):
@@ -252,6 +243,9 @@ def _json(value: Any, headers: list[Header] | None, name: str = "payload") -> by
     """
     kind = type(value)
     if not codec.is_plain_json(value):
+        if headers is not None and (planned := codec.planned_json(value)) is not None:
+            headers[:0] = planned[1][:-1]
+            return planned[0]
         is_whole_model = (
             kind not in _JSON_TYPES and is_model(kind) and not isinstance(value, _BASES)
         )
@@ -275,7 +269,19 @@ def _json(value: Any, headers: list[Header] | None, name: str = "payload") -> by
 
 def _of_model(model: Any, name: str) -> tuple[bytes, bytes]:
     write, declaration = _writer(model.__class__)
+    if type(model) not in codec.PLANNED:
+        _plan(type(model))
     return write(model, name), declaration
+
+
+def _plan(kind: type) -> None:
+    """Let the codec encode the next models of a class by itself, where they fit its plan."""
+    from aegis_cluster.wire.models.planning import plan_of
+
+    if len(codec.PLANNED) >= _CLASSES_MAX:
+        codec.PLANNED.clear()
+    headers: list[Header] = [(TYPES_HEADER, _writer(kind)[1]), IS_JSON]
+    codec.PLANNED[kind] = plan_of(kind), encoder_of(kind), headers
 
 
 def _of_values(value: Any, kinds: set[type[Any]], name: str) -> tuple[bytes, bytes]:
@@ -371,12 +377,32 @@ def decode_payload(value: bytes | None, headers: Sequence[Header]) -> Any:
     return value
 
 
+def payload_reader(
+    read_json: Callable[[bytes], Any], headers: Sequence[Header]
+) -> Callable[[bytes], Any] | None:
+    """Return a function that gives what `decode_payload` gives for values with these headers, or
+    raises. `bytes` says that they stay as they are; None, that there is no such function.
+
+    read_json: the value of `READ_STORED`.
+    """
+    for name, marker in headers:
+        if name == PAYLOAD_HEADER:
+            if marker == _JSON:
+                return codec.JsonReader(read_json, None)
+            return bytes.decode if marker == _TEXT else None
+        if name == TYPES_HEADER and IS_JSON in headers:
+            if read_json is exact_json.read:
+                return None
+            return codec.JsonReader(read_json, declaration_in(headers).values)
+    return bytes
+
+
 def as_declared(value: Any, declaration: Declaration) -> Any:
     """Return decoded JSON with its types, or with their declaration if it only passes through."""
     # True within `exact_numbers()`, where JSON is read without rounding its numbers.
     if keeps_digits():
         return with_types(value, msgspec.to_builtins(declaration, enc_hook=float))
-    return restored(value, declaration.values)
+    return codec.restored(value, declaration.values)
 
 
 def decode_payloads(
@@ -392,7 +418,12 @@ def decode_payloads(
         decoded = read_all(values, fields)
         if decoded is not None:
             return decoded
-    return list(map(decode_payload, values, headers))
+    return codec.decoded_payloads(values, headers, decoders())
+
+
+def decoders() -> Decoders:
+    """Return the codec's functions for a reader without a type."""
+    return Decoders(decode_key, decode_payload, partial(payload_reader, _reader()))
 
 
 def distinct_headers(headers: Sequence[Any]) -> Sequence[Any]:
@@ -567,7 +598,7 @@ def _fault_in(container: Any, nested: list[Any], derived: set[type[Any]]) -> tup
         for key in container:
             if type(key) is not str:
                 if type(base_value(key)) is not str:
-                    return container, f"has the key {key!r:.60}; JSON has text for keys only."
+                    return container, f"has the key {shown(key):.60}; JSON has text for keys only."
                 derived.add(type(key))
             if not key.isascii() and not is_unicode(key):
                 return container, f"has the key {key!r:.60}, {_HALF_A_PAIR}"

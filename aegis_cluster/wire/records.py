@@ -1,6 +1,6 @@
 """The forms that records have outside of a batch, and the names of our headers.
 
-The compiled and the pure Python record codec take and return these; see `wire.codec`.
+The record codec takes and returns these; see `wire.codec`.
 """
 
 from __future__ import annotations
@@ -97,12 +97,13 @@ class ArrowBuffers(NamedTuple):
 class Decoders(NamedTuple):
     """The functions that turn the fields of a record into those of a message.
 
-    json: gives what `payload` gives for plain JSON, or raises `ValueError`.
+    reader: gets our headers of a record, and returns a quicker function for such values, or None.
+        Where that function raises, `payload` decides. `bytes` says that values stay as they are.
     """
 
     key: Callable[[bytes | None, Headers], Any]
     payload: Callable[[bytes | None, Headers], Any]
-    json: Callable[[bytes], Any]
+    reader: Callable[[Sequence[Header]], Callable[[bytes], Any] | None]
 
 
 class Record(NamedTuple):

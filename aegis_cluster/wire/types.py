@@ -73,6 +73,19 @@ class TypedText(str):
         return instance
 
 
+class Declaration(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A writer's declaration of the types in its JSON.
+
+    values: the `Types` that every reader gets back.
+    model: these and those of models' fields, which stay text for readers without a type.
+    name: of the class, if the whole is a model.
+    """
+
+    values: Any = None
+    model: Any = None
+    name: str | None = None
+
+
 class ValueType(NamedTuple):
     """A type that JSON lacks.
 
@@ -92,6 +105,16 @@ def _decimal(text: str) -> Decimal:
         return Decimal(text)
     except ArithmeticError:
         raise ValueError(f"{text!r:.60} is no decimal") from None
+
+
+def _uuid(text: str) -> UUID:
+    try:
+        return _read_uuid(f'"{text}"') if "\\" not in text else UUID(text)
+    except ValueError:  # msgspec is three times as fast, but reads only the usual spellings
+        return UUID(text)
+
+
+_read_uuid: Final = msgspec.json.Decoder(UUID).decode
 
 
 def _iso(value: datetime | time) -> str:
@@ -138,7 +161,7 @@ def _unchanged(text: str) -> Unchanged:
 
 _TABLE: Final = (
     ValueType("decimal", Decimal, str, _decimal, "decimal"),
-    ValueType("uuid", UUID, str, UUID, "uuid"),
+    ValueType("uuid", UUID, str, _uuid, "uuid"),
     ValueType("timestamp", datetime, _iso, datetime.fromisoformat, "date-time"),
     ValueType("date", date, date.isoformat, date.fromisoformat, "date"),
     ValueType("time", time, _iso, time_of_day, "time"),
@@ -233,21 +256,3 @@ def types_at(types: Types, name: str) -> Types:
     if isinstance(types, dict):
         return types.get(name)
     return types[0] if isinstance(types, list) and types else types
-
-
-def restored(value: Any, types: Types) -> Any:
-    """Decoded JSON with values of these types in the place of their text. It changes `value`.
-
-    Other text stays as it is, because Kafka's frameworks keep headers while they change payloads.
-    """
-    if type(value) is str:
-        if isinstance(types, str) and types in TYPES:
-            try:
-                return TYPES[types].from_text(value)
-            except ValueError:
-                return value
-    elif types and type(value) in (list, dict):
-        for name, key in _places(value):
-            if inner := types_at(types, name):
-                value[key] = restored(value[key], inner)
-    return value

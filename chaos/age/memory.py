@@ -60,7 +60,7 @@ def held(
         seen[id(current)] = current
         if isinstance(current, _DATA):
             found[part + holder] += len(current) // UNIT_BYTES
-        elif kind.__module__.endswith(".compiled_codec"):  # its buffers are no attributes
+        elif kind.__module__.endswith(".codec.compiled"):  # its buffers are no attributes
             found[part + holder] += 1 + getattr(current, "size", 0) // UNIT_BYTES
             waiting += ((part, holder, value) for value in gc.get_referents(current))
         elif _is_ours(kind.__module__) and not isinstance(current, (tuple, *_CONTAINERS)):

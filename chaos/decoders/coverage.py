@@ -41,7 +41,7 @@ NOT_FUZZED: Final = {
     "storage/compaction/replaced.py": "what a pass has written itself, behind a checksum",
     "stream/settings.py": "only calls decoders that are fuzzed",
     "stream/stores/state.py": "keys that a processor has written itself",
-    "wire/plain_codec.py": "`python -m chaos.codec` reaches it",
+    "wire/codec/": "`python -m chaos.codec` reaches it",
 }
 """Modules that look like parsers, each with the reason why no decoder of the table reaches it."""
 

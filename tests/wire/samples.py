@@ -9,8 +9,8 @@ from hypothesis import settings
 
 from aegis_cluster.ids import LogId, LogIndex, Term
 from aegis_cluster.wire import batch as batches
-from aegis_cluster.wire import plain_codec
 from aegis_cluster.wire.codec import codec
+from aegis_cluster.wire.codec import source as uncompiled
 from aegis_cluster.wire.crc import crc32c
 from aegis_cluster.wire.frame import CHAIN_START, FrameKind, encode_frame
 
@@ -34,8 +34,8 @@ ROWS: list[batches.Row] = [
 
 
 def both_codecs() -> list[Any]:
-    """Return the codec in use and the Python codec to compare it with."""
-    return [codec, plain_codec]
+    """Return the codec in use and its uncompiled source to compare it with."""
+    return [codec, uncompiled]
 
 
 def rows_of(records: Sequence[batches.Record]) -> list[tuple[Any, ...]]:

@@ -1,4 +1,4 @@
-"""Both codecs agree with each other and with kafka-python, and the compiled one is safe."""
+"""The codec gives the same results compiled and not, agrees with kafka-python, and is safe."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import gc
 import logging
 import pickle
 import random
+import shutil
 import subprocess
 import sys
 import threading
@@ -26,15 +27,15 @@ from aegis_cluster import Message, ReceivedMessage
 from aegis_cluster.client.message import from_columns, from_record, to_row
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.wire import codec as choice
-from aegis_cluster.wire import plain_codec
 from aegis_cluster.wire.batch import batch_header, decode_batch, decode_columns, encode_batch
 from aegis_cluster.wire.codec import codec as in_use
+from aegis_cluster.wire.codec import source as uncompiled
 from aegis_cluster.wire.payload import _refuse_unequal
 from chaos import codec as fuzzer
 from tests.needs import needs
 from tests.tiers import does_not_apply
 from tests.wire.samples import FIXED, both_codecs, rows_of
-from tools.backend import ROOT, compiler
+from tools.backend import ROOT, compiler, extension
 
 codecs = pytest.mark.parametrize("codec", both_codecs(), ids=lambda codec: codec.NAME)
 nullable = st.none() | st.binary(max_size=200)
@@ -52,7 +53,7 @@ row_lists = st.lists(
 
 @pytest.fixture
 def compiled():
-    if in_use is plain_codec:
+    if in_use is uncompiled:
         does_not_apply("the compiled codec is not in use")
     return in_use
 
@@ -89,9 +90,9 @@ def test_the_codecs_agree_on_generated_and_damaged_input(compiled):
 
 def test_a_codec_that_differs_is_noticed():
     def validate(header, body, place):
-        return plain_codec.validate(header, body, place)._replace(is_usual=True)
+        return uncompiled.validate(header, body, place)._replace(is_usual=True)
 
-    wrong = SimpleNamespace(**vars(plain_codec) | {"validate": validate})
+    wrong = SimpleNamespace(**vars(uncompiled) | {"validate": validate})
     with pytest.raises(AssertionError, match="read"):
         list(map(fuzzer.run_case, [wrong] * 300, range(300)))
 
@@ -182,14 +183,6 @@ def test_a_blocking_iterator_gives_fetched_messages_to_one_thread_until_an_error
     assert program().offset == 1
     assert program() == "program"
     assert iterator.run.messages == ()
-
-
-def test_the_stubs_name_what_both_codecs_have():
-    stubs = (ROOT / "aegis_cluster/wire/compiled_codec.pyi").read_text()
-    lines = [line.split() for line in stubs.splitlines() if line.startswith(("def ", "class "))]
-    names = [words[1].partition("(")[0].rstrip(":") for words in lines]
-    assert len(names) > 10
-    assert [name for codec in both_codecs() for name in names if not hasattr(codec, name)] == []
 
 
 def test_a_decoded_message_behaves_like_a_constructed_one():
@@ -314,13 +307,15 @@ def test_the_installation_has_built_the_extension():
     assert choice.choose("compiled").NAME == "compiled"
 
 
-def test_an_outdated_extension_is_not_used(compiled, tmp_path, monkeypatch, caplog):
+@pytest.mark.parametrize("name", extension.SOURCES)
+def test_an_outdated_extension_is_not_used(compiled, tmp_path, monkeypatch, caplog, name):
+    folder = shutil.copytree(choice._FOLDER, tmp_path / "codec")
+    monkeypatch.setattr(choice, "_FOLDER", folder)
     assert choice.choose("") is compiled
-    edited = Path(tmp_path, "compiled_codec.pyx")
-    edited.write_bytes(choice._SOURCE.read_bytes() + b"\n")
-    monkeypatch.setattr(choice, "_SOURCE", edited)
+    with Path(folder, name).open("a") as edited:
+        edited.write("\n")
     with caplog.at_level(logging.WARNING):
-        assert choice.choose("") is plain_codec
+        assert choice.choose("") is uncompiled
     assert "built from another version" in caplog.text
     with pytest.raises(ConfigError, match=r"python -m tools\.codec"):
         choice.choose("compiled")
@@ -328,11 +323,26 @@ def test_an_outdated_extension_is_not_used(compiled, tmp_path, monkeypatch, capl
 
 def test_a_missing_extension_needs_no_warning(monkeypatch, caplog):
     monkeypatch.setitem(sys.modules, choice._EXTENSION, None)
-    assert choice.choose("") is plain_codec
+    assert choice.choose("") is uncompiled
     assert not caplog.text
 
 
+WITHOUT_CYTHON = """
+import sys
+sys.modules |= dict.fromkeys(["cython", "Cython", "aegis_cluster.wire.codec.compiled"])
+from aegis_cluster.wire.batch import decode_batch, encode_batch, record_codec
+assert record_codec.NAME == "python"
+assert decode_batch(encode_batch([(1, b"key", b"value", [])]))[0].value == b"value"
+"""
+
+
+@pytest.mark.slow
+def test_the_source_runs_without_cython(monkeypatch):
+    monkeypatch.delenv(choice.VARIABLE, raising=False)
+    subprocess.run([sys.executable, "-c", WITHOUT_CYTHON], cwd=ROOT, check=True)
+
+
 def test_the_variable_chooses_the_codec():
-    assert choice.choose("python") is plain_codec
+    assert choice.choose("python") is uncompiled
     with pytest.raises(ConfigError, match='AEGIS_CODEC is "fast"'):
         choice.choose("fast")

@@ -43,7 +43,11 @@ def _succeeds(step: Callable[[], object]) -> bool:
     except (SystemExit, OSError) as failure:
         if is_compiling():
             raise
-        print(f"The slower codec in Python is installed. {failure}", file=sys.stderr, flush=True)
+        print(
+            f"The codec is installed uncompiled, which is slower. {failure}",
+            file=sys.stderr,
+            flush=True,
+        )
         return False
     return True
 

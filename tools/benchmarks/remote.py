@@ -8,6 +8,7 @@ import select
 import shutil
 import sys
 import tempfile
+import zlib
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
@@ -19,10 +20,12 @@ from aegis_cluster.errors import ConfigError, Unavailable
 from aegis_cluster.host import children
 from aegis_cluster.host.process_tree import ProcessTree
 from chaos.rolling.programs import ROOT, NotThere, Program, released
-from tools.backend import extension
+from tools.backend import compiler, extension
 from tools.benchmarks.sides import COMPILED, LAST_RELEASED, RELEASED, SIDES
 
 STOP_S: Final = 60.0
+_RELEASED_CODEC: Final = Path("aegis_cluster/wire/compiled_codec.pyx")
+"""The source of the extension up to release 0.7."""
 CLIENT, BROKERS, GATEWAYS, OTHERS = "client", "brokers", "gateways", "others"
 _KINDS: Final = {
     "aegis_cluster.node.shard_main": BROKERS,
@@ -39,7 +42,7 @@ def program_of(build: str) -> Program:
             program = released(build)
         except NotThere as error:
             raise ConfigError(str(error).rstrip(".")) from None
-        return _with_codec(program) if (program.source / extension.SOURCE).exists() else program
+        return _with_codec(program) if (program.source / _RELEASED_CODEC).exists() else program
     if build == COMPILED and not os.environ.get("AEGIS_HAS_COMPILED"):
         raise ConfigError("./tools/bench compiles it, with a C compiler and without --pure")
     return Program(build, ROOT / "build" / "compiled" if build == COMPILED else ROOT)
@@ -48,9 +51,11 @@ def program_of(build: str) -> Program:
 def _with_codec(program: Program) -> Program:
     """Return a copy of a release with its compiled codec, as `pip install` gives it."""
     copy = ROOT / "build" / "releases" / program.source.name
-    if not (copy / extension.MODULE).exists():
+    module = copy / _RELEASED_CODEC.with_suffix(compiler.SUFFIX)
+    if not module.exists():
         shutil.copytree(program.source, copy, dirs_exist_ok=True)
-        extension.build(copy, root=copy)
+        checksum = zlib.crc32((copy / _RELEASED_CODEC).read_bytes())
+        extension.compile_module(copy, _RELEASED_CODEC, checksum, module)
     return Program(program.version, copy)
 
 

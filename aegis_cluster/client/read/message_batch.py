@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Container, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import compress, groupby, islice, repeat
 from operator import length_hint
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Final, Generic
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.message import EPOCH, ReceivedMessage, from_columns, to_ms
 from aegis_cluster.errors import Corruption, CorruptRecord
+from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.payload import decode_key, decode_keys, decode_payload, decode_payloads
 from aegis_cluster.wire.records import RecordColumns
 
@@ -181,6 +183,9 @@ class Block:
             return (self.given_back,)
         if self.typed is None:
             return from_columns(*self.partition, self.columns, source, self.at, kind)
+        if self.typed.filter is None:
+            decoders = self.typed.decoders(self.partition.topic)
+            return from_columns(*self.partition, self.columns, source, self.at, kind, decoders)
         records = self.columns.records_from(self.at)
         return map(partial(self.typed.message, *self.partition, source=source), records)
 
@@ -243,6 +248,11 @@ def _as_batch(
 def _typed_batch(
     partition: TopicPartition, columns: RecordColumns, typed: TypedDecoder
 ) -> MessageBatch:
+    with suppress(Corruption):  # the loop below finds the record
+        decoders = typed.decoders(partition.topic)
+        payloads = codec.decoded_payloads(columns.values, columns.headers, decoders)
+        names = decode_keys(columns.keys, columns.headers)
+        return MessageBatch(*partition, None, None, names, payloads, columns)
     keys: list[str | bytes | None] = []
     values = []
     try:

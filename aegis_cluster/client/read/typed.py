@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from aegis_cluster.basics.text.suggestions import is_series
 from aegis_cluster.client.fixed_messages import frozen_message, list_in_lockstep
 from aegis_cluster.client.message import Message, ReceivedMessage, from_record
 from aegis_cluster.errors import CorruptRecord, UnsupportedPayload
+from aegis_cluster.wire.payload import decode_key
+from aegis_cluster.wire.records import Decoders
 
 if TYPE_CHECKING:
     from inspect import BoundArguments
@@ -47,19 +50,24 @@ class TypedDecoder:
     ) -> None:
         self.model = model
         self.schemas = schemas
-        self._filter = event_filter
+        self.filter = event_filter
 
     async def prepare(self, topic: str, records: Iterable[Record], deadline: float) -> None:
         """Get the schemas that `message` needs for these."""
         self.schemas.note(topic, [record.value for record in records])
         await self.schemas.load(deadline)
 
+    def decoders(self, topic: str) -> Decoders:
+        """Return the codec's functions for a topic's records. They do not apply the filter."""
+        decode = partial(self.schemas.decode, self.model, topic)
+        return Decoders(decode_key, decode, self.model.plain_reader)
+
     def message(
         self, topic: str, partition: int, record: Record, source: Redelivery | None = None
     ) -> ReceivedMessage[Any]:
         """Decode a record as the reader's type. Raises `CorruptRecord`."""
         message = from_record(topic, partition, record, source, _left_out)
-        if self._filter is None or self._filter._matches_envelope(message):  # noqa: SLF001
+        if self.filter is None or self.filter._matches_envelope(message):  # noqa: SLF001
             message._payload = self.schemas.decode(self.model, topic, record.value, record.headers)  # noqa: SLF001
         return message
 

@@ -22,13 +22,13 @@ from aegis_cluster.stream.operators.steps import Step
 from aegis_cluster.stream.operators.time_sources import moves_time
 from aegis_cluster.stream.record import decoded_headers
 from aegis_cluster.stream.stores.state import NEVER, NO_TIME
+from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.payload import (
     declaration_in,
     decode_payload,
     distinct_headers,
     encode_payload,
 )
-from aegis_cluster.wire.types import restored
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.typed import Schemas
@@ -234,7 +234,7 @@ def _has_models(records: Records) -> bool:
 
 
 def _as_declared(value: bytes | None, headers: Any) -> Any:
-    return restored(decode_payload(value, headers), declaration_in(headers).model)
+    return codec.restored(decode_payload(value, headers), declaration_in(headers).model)
 
 
 def part_of(records: Any, start: int, end: int) -> Any:

@@ -10,12 +10,14 @@ Throughout, `again` is the value as it was decoded again.
 from __future__ import annotations
 
 from collections import deque
+from contextlib import suppress
 from datetime import datetime
 from decimal import Decimal
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.errors import UnsupportedPayload
+from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.models.composed import reader_of
 from aegis_cluster.wire.models.hints import (
     all_parts,
@@ -24,9 +26,9 @@ from aegis_cluster.wire.models.hints import (
     declared_fields,
     has_variables,
 )
-from aegis_cluster.wire.models.kinds import is_model
+from aegis_cluster.wire.models.kinds import attributes_of, is_model
 from aegis_cluster.wire.models.mismatch import Mismatch
-from aegis_cluster.wire.models.writing import encode_model, items_of, step_to
+from aegis_cluster.wire.models.writing import encode_model, items_of, shown, step_to
 from aegis_cluster.wire.types import TYPES
 
 if TYPE_CHECKING:
@@ -62,13 +64,21 @@ class Difference(NamedTuple):
     def sentence(self, name: str) -> str:
         path = name + "".join(step_to(key) for _, key in self.way)
         return (
-            f"{path} is {self.value!r:.120}, and would come back as {self.again!r:.120}. Declare"
-            " its exact type, with validators and serializers that give the same value again."
+            f"{path} is {shown(self.value):.120}, and would come back as {shown(self.again):.120}."
+            " Declare its exact type, with validators and serializers that give the same value"
+            " again."
         )
 
 
 def differences(value: Any, again: Any) -> list[Difference]:
     """Compares all fields, also those that `==` of their class leaves out."""
+    with suppress(Exception):  # a missing key or attribute, or a value that `==` does not take
+        if codec.are_equal(value, again, attributes_of, 0):
+            return []
+    return _differences(value, again)
+
+
+def _differences(value: Any, again: Any) -> list[Difference]:
     kind = type(value)
     if is_model(kind):
         is_alike = kind is type(again) or _generic_base(kind) is _generic_base(type(again))
@@ -83,7 +93,7 @@ def differences(value: Any, again: Any) -> list[Difference]:
     found = []
     for key, item in items.items():
         if not (is_simple(item) and _is_equal(item, others[key])):
-            for inner in differences(item, others[key]):
+            for inner in _differences(item, others[key]):
                 found.append(inner._replace(way=((value, key), *inner.way)))  # noqa: PERF401 - rare
     return found
 
@@ -164,4 +174,4 @@ def _is_expected(difference: Difference, name: str) -> bool:
     if not fields or isinstance(value, bytes) or is_model(type(value)):
         return False
     owner, field = fields[-1]
-    return not conforms(getattr(owner, field.name), field.kind)
+    return not conforms(getattr(owner, field.name, None), field.kind)

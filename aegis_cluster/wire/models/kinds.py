@@ -48,6 +48,15 @@ def _names_of_fields(kind: Any) -> tuple[str, ...] | None:
     return getattr(kind, "__struct_fields__", None)
 
 
+@lru_cache(1024)
+def attributes_of(kind: Any) -> tuple[str, ...] | None:
+    """The attributes that hold all that `fields_of` returns; None if it is no model's class."""
+    if not is_model(kind):
+        return None
+    names = _names_of_fields(kind)
+    return ("__dict__", "__pydantic_extra__") if names is None else names
+
+
 def is_sqlmodel_table(kind: Any) -> bool:
     """Whether this is a table model of SQLModel, whose constructor validates nothing."""
     return is_pydantic(kind) and bool(getattr(kind, "model_config", {}).get("table"))

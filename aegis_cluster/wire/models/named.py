@@ -20,6 +20,7 @@ from aegis_cluster.errors import AegisError, CorruptRecord, UnsupportedPayload
 from aegis_cluster.wire.models.checking import COLLECTIONS, differences, is_simple
 from aegis_cluster.wire.models.hints import declared_fields, has_variables
 from aegis_cluster.wire.models.kinds import is_model
+from aegis_cluster.wire.models.planning import planned_json
 from aegis_cluster.wire.models.reading import Model
 from aegis_cluster.wire.models.writing import encode_model, items_of
 
@@ -52,6 +53,8 @@ def encode_named(value: Any) -> tuple[bytes, list[Rest]]:
         model = _KNOWN.get(name)
         if model is None or model.kind is not kind:
             model = _KNOWN[name] = Model(kind)
+        if (data := planned_json(value, is_bare=True)) is not None:
+            return name.encode() + b"\n" + data, []
         data = encode_model(value, kind.__name__)
         decoded = model.decode(data)
     except AegisError as error:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.errors import CorruptRecord, Misuse
 from aegis_cluster.wire import exact_json
+from aegis_cluster.wire.codec import codec
 from aegis_cluster.wire.models.checking import differences
 from aegis_cluster.wire.models.composed import UnionReader, reader_of
 from aegis_cluster.wire.models.foreign import Branch as Branch
@@ -24,6 +25,7 @@ from aegis_cluster.wire.models.foreign import Prepared, as_written, has_bytes, w
 from aegis_cluster.wire.models.hints import all_parts, class_of, conforms, is_union
 from aegis_cluster.wire.models.kinds import is_model, name_of
 from aegis_cluster.wire.models.mismatch import Mismatch
+from aegis_cluster.wire.models.planning import plan_of
 from aegis_cluster.wire.models.schema import types_of_fields
 from aegis_cluster.wire.models.unions import HAS_NAMES, members
 from aegis_cluster.wire.payload import (
@@ -94,8 +96,11 @@ class Model:
     def plain_reader(self, headers: Sequence[Header]) -> Callable[[bytes], Any] | None:
         """The function that reads JSON with these headers, if `decode` adds nothing to its
         results. Where it fails, ask `decode`."""
-        if self._texts or type(self._read) is UnionReader:
+        if self._texts and declared_types(headers) != self._texts:
             return None
+        if type(self._read) is UnionReader:
+            name = declaration_in(headers).name
+            return partial(self._read, name=name) if self._is_only_models else None
         is_dict = class_of(self.kind) is dict and not self._has_text_or_other
         is_plain = is_dict and IS_TEXT not in headers and not declaration_in(headers).values
         return self._read if is_plain or self._is_only_models else None
@@ -118,10 +123,13 @@ class Model:
     def check(self, payload: Any) -> None:
         """Check a payload. Raises `CorruptRecord` if a reader would not get this payload, or would
         get a member of a union in the place of another class. Also raises `UnsupportedPayload`."""
-        self.check_encoded(payload, *encode_payload(payload))
+        if not self._is_planned(payload):
+            self.check_encoded(payload, *encode_payload(payload))
 
     def check_encoded(self, payload: Any, value: bytes | None, headers: Sequence[Header]) -> None:
         """Do `check` for a payload whose encoding the caller has."""
+        if self._is_planned(payload):
+            return
         again = self.decode(value, headers)
         # A union is a choice if several members are JSON objects, or several are arrays.
         choices = [
@@ -141,6 +149,11 @@ class Model:
                         f"the payload does not fit {self.name}: {had.__name__} would be read as"
                         f" {has.__name__}"
                     )
+
+    def _is_planned(self, payload: Any) -> bool:
+        """Whether the payload is a model of exactly this class that certainly comes back equal."""
+        is_own = type(payload) is self.kind and self._is_only_models
+        return is_own and codec.fits(plan_of(self.kind), payload)
 
     @cached_property
     def _with_nan(self) -> Model:

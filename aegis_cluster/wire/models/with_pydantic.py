@@ -58,8 +58,12 @@ def _nodes(schema: Any) -> Iterator[dict[str, Any]]:
             yield from _nodes(part)
 
 
+def core_schema_of(kind: Any) -> dict[str, Any]:
+    return dict(_adapter(kind).core_schema)
+
+
 @lru_cache(1024)
-def _writer(kind: Any) -> Callable[[Any], bytes]:
+def writer_of(kind: Any) -> Callable[[Any], bytes]:
     adapter = _adapter(kind)
     round_trip = any(
         node.get("type") == "json" or node.get("extra_fields_behavior") in ("forbid", "allow")
@@ -74,7 +78,7 @@ def written(model: Any) -> bytes:
         and type(model).__pydantic_fields__.keys() - vars(model).keys()
     ):
         raise ValueError("some fields are not loaded; after a commit, call session.refresh(…)")
-    return _writer(model.__class__)(model)
+    return writer_of(model.__class__)(model)
 
 
 def dumped(model: Any) -> Any:

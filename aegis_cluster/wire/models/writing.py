@@ -42,6 +42,11 @@ def _replacement(value: Any) -> Any:
 _WRITE: Final = msgspec.json.Encoder(enc_hook=_replacement).encode
 
 
+def encoder_of(kind: Any) -> Callable[[Any], bytes]:
+    """Return the library's own function for the models of a class, which checks nothing."""
+    return with_pydantic.writer_of(kind) if is_pydantic(kind) else _WRITE
+
+
 def encode_model(model: Any, name: str) -> bytes:
     """Encode a model. Raises `UnsupportedPayload`, which names the field.
 
@@ -148,4 +153,11 @@ def _paths(value: Any, name: str, is_wanted: Callable[[Any], bool]) -> Iterator[
 
 
 def step_to(key: Any) -> str:
-    return f".{key:.60}" if isinstance(key, str) and key.isidentifier() else f"[{key!r:.60}]"
+    return f".{key:.60}" if isinstance(key, str) and key.isidentifier() else f"[{shown(key):.60}]"
+
+
+def shown(value: Any) -> str:
+    try:
+        return repr(value)
+    except ValueError:  # Python does not print integers of thousands of digits
+        return f"<a very long {type(value).__name__}>"

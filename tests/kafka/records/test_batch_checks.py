@@ -14,9 +14,9 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.kafka.admin.topic_settings import DEFAULTS, changes_for, write_rules
 from aegis_cluster.kafka.errors import ErrorCode, Refusal, refusal_of
 from aegis_cluster.kafka.records import batch_checks
-from aegis_cluster.wire import plain_codec
 from aegis_cluster.wire.batch import decode_batch, encode_batch, with_header
 from aegis_cluster.wire.codec import codec as record_codec
+from aegis_cluster.wire.codec import source as uncompiled
 from aegis_cluster.wire.compression import CODEC_OF_NAME, compress
 from aegis_cluster.wire.descriptions import TopicInfo, TopicSettings, settings_with
 from aegis_cluster.wire.growth import Growth
@@ -234,7 +234,7 @@ def test_both_codecs_accept_the_same_records_and_a_client_can_read_them(seed):
             records[rng.randrange(len(records))] = rng.choice((0, 1, 2, 3, 127, 128, 255))
         batch = around(bytes(records), count)
         summary = summary_of(record_codec, batch)
-        assert summary == summary_of(plain_codec, batch), batch
+        assert summary == summary_of(uncompiled, batch), batch
         if summary is not None:
             assert len(read_by_kafka_python(checked(batch))) == count
         outcomes.add(summary and summary.is_usual)

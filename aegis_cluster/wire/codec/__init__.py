@@ -1,7 +1,7 @@
-"""Chooses the record codec: the compiled extension if it is built, otherwise the one in Python.
+"""Chooses the record codec: the extension if it is built, otherwise `source` as it is.
 
-The rule it protects: an extension that was built from another source than the one beside it is
-never used. That happens in a checkout, after an edit or a pull.
+The extension has a name of its own, so Python never imports it in the place of its source. And it
+is not used if it was built from other files than those beside it, as in a checkout after an edit.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 VARIABLE: Final = "AEGIS_CODEC"
-_EXTENSION: Final = "aegis_cluster.wire.compiled_codec"
-_SOURCE: Final = Path(__file__).with_name("compiled_codec.pyx")
+_EXTENSION: Final = "aegis_cluster.wire.codec.compiled"
+_FOLDER: Final = Path(__file__).parent
+_SOURCES: Final = ("source.py", "source.pxd", "machine.pxd")
 _ADVICE: Final = "Install the package again, or run `python -m tools.codec` in a checkout."
 
 log = logging.getLogger(__name__)
@@ -29,9 +30,10 @@ log = logging.getLogger(__name__)
 def load_extension() -> ModuleType:
     """Import the extension. Raises `ImportError` if it is missing, broken or outdated."""
     extension = import_module(_EXTENSION)
-    # Programs that bundle an application leave the source out.
-    if _SOURCE.exists() and zlib.crc32(_SOURCE.read_bytes()) != extension.BUILT_FROM:
-        raise ImportError(f"it was built from another version of {_SOURCE}")
+    # Programs that bundle an application leave the sources out.
+    sources = [path.read_bytes() for name in _SOURCES if (path := _FOLDER / name).exists()]
+    if sources and zlib.crc32(b"".join(sources)) != extension.BUILT_FROM:
+        raise ImportError(f"it was built from another version of the files in {_FOLDER}")
     return extension
 
 
@@ -50,13 +52,13 @@ def choose(wanted: str) -> ModuleType:
             if wanted:
                 raise ConfigError(problem) from error
             if not (isinstance(error, ModuleNotFoundError) and error.name == _EXTENSION):
-                log.warning("%s Until then, the slower one in Python is used.", problem)
-    return import_module("aegis_cluster.wire.plain_codec")
+                log.warning("%s Until then, it runs uncompiled, which is slower.", problem)
+    return import_module("aegis_cluster.wire.codec.source")
 
 
 if TYPE_CHECKING:
-    from aegis_cluster.wire import compiled_codec
+    from aegis_cluster.wire.codec import source
 
-    codec = compiled_codec
+    codec = source
 else:
     codec = choose(os.environ.get(VARIABLE, ""))

@@ -1,0 +1,195 @@
+"""Whatever passes the planned check of a class or a shape also passes the full one, with the same
+bytes and headers."""
+
+import random
+from collections import Counter
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from decimal import Decimal
+from typing import Annotated, Any, Literal
+from unittest.mock import patch
+from uuid import UUID
+
+import msgspec
+import pydantic
+import pytest
+
+from aegis_cluster.client.message import from_columns, from_record, to_row
+from aegis_cluster.errors import AegisError, UnsupportedPayload
+from aegis_cluster.wire import shapes
+from aegis_cluster.wire.batch import decode_columns, encode_batch
+from aegis_cluster.wire.codec import codec
+from aegis_cluster.wire.models import checking, named, planning
+from aegis_cluster.wire.models.reading import Model
+from aegis_cluster.wire.payload import decode_payload, decode_payloads, encode_payload
+from aegis_cluster.wire.types import TYPES
+from tests.shop_models import KINDS, NOON, Line, Status
+from tests.wire import generated_models as generated
+
+
+@contextmanager
+def without_plans():
+    with (
+        patch.object(codec, "planned_json", return_value=None),
+        patch.object(codec, "fits", return_value=False),
+        patch.object(codec, "are_equal", return_value=False),
+        patch.object(planning, "plan_of", return_value=()),
+        patch.dict(codec.PLANNED),
+    ):
+        yield
+
+
+def outcome(function, value):
+    try:
+        return function(value)
+    except AegisError as error:
+        return type(error)
+
+
+def try_models(library, seeds, values=12):
+    counts = Counter()
+    for seed in seeds:
+        rng = random.Random(seed)
+        models = []
+        with suppress(TypeError, pydantic.PydanticUserError):  # the library refuses the class
+            declared = generated.some_model(rng, library)
+            models = [declared.make() for _ in range(values)]
+        for model in models:
+            quick = [outcome(encode, model) for encode in (encode_payload, named.encode_named)]
+            with without_plans():
+                full = [outcome(encode, model) for encode in (encode_payload, named.encode_named)]
+            assert quick == full, seed
+            if (planned := codec.planned_json(model)) is not None:
+                assert planned == full[0], seed
+                again = Model(type(model)).decode(*planned)
+                assert not checking._differences(model, again), seed
+            counts[
+                "planned" if planned else "checked" if type(full[0]) is tuple else "refused"
+            ] += 1
+    return counts
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+@pytest.mark.parametrize("library", generated.LIBRARIES)
+@pytest.mark.parametrize(
+    "seeds", [range(60), pytest.param(range(60, 3_000), marks=pytest.mark.release)]
+)
+def test_a_model_that_fits_its_plan_passes_the_full_check(library, seeds):
+    counts = try_models(library, seeds)
+    assert min(counts[name] for name in ("planned", "checked", "refused")) > len(seeds) // 2
+
+
+@pytest.mark.slow
+def test_a_value_that_has_a_shape_gets_the_headers_of_the_full_check():
+    rng = random.Random(0)
+    kinds = [kind for kind in generated.USUAL if kind not in (generated.Rights, generated.Odd)]
+    values = []
+    for _ in range(6_000):  # few types in each, so that different values share their shapes
+        scalars = rng.choice(((Decimal, int), (Decimal,), (datetime, UUID), kinds))
+        values.append(rng.choice((list, lambda items: {"a": items[0]}))(
+            [generated.some_json(rng, 1, scalars) for _ in range(rng.randint(1, 4))]
+        ))  # fmt: skip
+    planned = list(map(codec.planned_json, values))
+    with without_plans():
+        for value, quick in zip(values, planned, strict=True):
+            assert quick is None or quick == encode_payload(value), value
+    assert 300 < planned.count(None) < 3_000
+
+
+class Address(pydantic.BaseModel, alias_generator=str.upper, populate_by_name=True):
+    zip: str = pydantic.Field(pattern=r"^\d+$")
+    floor: int | None = pydantic.Field(None, ge=0)
+    kind: Literal["home", "work"] = "home"
+    since: pydantic.AwareDatetime = NOON
+    notes: dict[str, Any] = {}
+
+
+@dataclass
+class Tree:
+    children: list["Tree"] = field(default_factory=list)
+    weight: Annotated[float, msgspec.Meta(ge=0)] = 0
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        *(
+            kind(id=UUID(int=1), total=Decimal(2), at=NOON, lines=[Line("ä")], status=Status.PAID)
+            for kind in KINDS
+        ),
+        Address(zip="123", since="2026-01-01T00:00+02:00", notes={"a": [1, None]}),
+        Tree([Tree(), Tree([Tree()], 0.5)]),
+        {"at": datetime.now(generated.BERLIN), "size": generated.Size.S, "ids": [UUID(int=1)]},
+        {"lines": [{"n": number} for number in range(100)]},
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_usual_values_are_not_read_back(value):
+    data, headers = encode_payload(value)
+    assert codec.usual_row(5, value, UUID(int=1), None) == (
+        5, str(UUID(int=1)).encode(), data, headers,
+    )  # fmt: skip
+
+
+def test_a_model_that_changes_after_its_first_publish_is_checked_again():
+    tree = Tree([Tree()])
+    to_row(tree, 5)
+    tree.children[0].weight = float("nan")
+    with pytest.raises(UnsupportedPayload, match=r"children\[0\]\.weight is NaN"):
+        to_row(tree, 5)
+    tree.children[0] = tree
+    with pytest.raises(UnsupportedPayload):
+        to_row(tree, 5)
+
+
+def test_a_planned_model_is_not_nested_deeper_than_readers_accept():
+    tree = Tree()
+    for _ in range(31):
+        decode_payload(*encode_payload(tree := Tree([tree])))
+    with pytest.raises(UnsupportedPayload, match="nested deeper"):
+        encode_payload(Tree([tree]))
+
+
+def test_changing_the_headers_of_one_record_leaves_those_of_the_next():
+    for value in (Tree(), {"total": Decimal(1)}):
+        first = list(encode_payload(value)[1])
+        encode_payload(value)[1].append(("mine", b""))
+        to_row(value, 5, None, {"mine": ""})
+        assert encode_payload(value)[1] == first
+
+
+def test_keys_that_are_data_take_limited_memory():
+    long = "k" * shapes.SHAPE_BYTES_MAX
+    for key in (*map(str, range(shapes.SHAPES_MAX + 1)), long):
+        value = {key: [{key: Decimal(1)}]}
+        assert decode_payload(*encode_payload(value)) == value
+    for known in (shapes.HEADERS, shapes._OF_LISTS):
+        assert len(known) <= shapes.SHAPES_MAX
+        assert long not in repr(known)
+
+
+def test_messages_and_columns_are_decoded_as_single_records_are():
+    rng = random.Random(0)
+    rows = []
+    while len(rows) < 300:
+        value = generated.some_json(rng, 0, (Decimal, UUID, datetime, bytes, str, int))
+        with suppress(UnsupportedPayload):
+            rows.append(
+                to_row(value, 5, rng.choice(("k", b"k", None)), rng.choice((None, {"h": ""})))
+            )
+    columns = decode_columns(encode_batch(rows))
+    messages = list(from_columns("t", 0, columns, None))
+    single = [from_record("t", 0, record) for record in columns.records()]
+    assert repr(messages) == repr(single)  # NaN equals nothing
+    payloads = decode_payloads(columns.values, columns.headers)
+    assert repr(payloads) == repr([message.payload for message in single])
+
+
+@pytest.mark.parametrize("text", ["{%s}", "urn:uuid:%s", "%s"])
+def test_a_uuid_is_restored_from_any_of_its_spellings(text):
+    value = UUID(int=0xABC)
+    assert TYPES["uuid"].from_text(text % str(value).upper()) == value
+    with pytest.raises(ValueError, match="hexadecimal"):
+        TYPES["uuid"].from_text("\\u0030" + str(value)[1:])
