@@ -22,7 +22,7 @@ from chaos.rolling.programs import ROOT
 from tools.benchmarks import page, scaling
 from tools.benchmarks.compare import Comparison, How, available, sittings
 from tools.benchmarks.counts import measure as counts
-from tools.benchmarks.rows import MAIN, ROWS, WAITING
+from tools.benchmarks.rows import MAIN, ROWS, TYPED, WAITING
 from tools.benchmarks.sides import SIDES
 
 NAMES: Final = (*ROWS, *scaling.NAMES, "scenarios", "counts")
@@ -30,6 +30,7 @@ GROUPS: Final = {
     "main": [*MAIN],
     "peers": [*ROWS],
     "waiting": [*WAITING],
+    "typed": [*TYPED],
     "growth": scaling.NAMES,
     "plain_jobs": ["jobs"],
 }
@@ -101,6 +102,7 @@ def main(
 
     `peers`, the default, means all rows with other systems, and `main` the chief ones.
     `growth` compares the cluster with itself, and `scenarios` runs those of `aegis bench`.
+    `typed` writes and reads models, and dicts with decimals, beside Kafka.
     `waiting` times single requests beside the last release, and `counts` counts their work.
     """
     machine = describe_machine() | {"commit": measured_commit()}

@@ -31,9 +31,10 @@ from tools.benchmarks.certificates import certify
 from tools.benchmarks.system import LINGER_MS, NODES, SUMMED
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
     from pathlib import Path
 
+    from tools.benchmarks.orders import Form
     from tools.benchmarks.servers import Commands, Servers
     from tools.benchmarks.system import Load, Record, Writer
 
@@ -205,7 +206,7 @@ class KafkaClient:
             "batches": self._write_batch,
             "calls": partial(self._write_each, self._producer),
             "lz4": partial(self._write_each, self._lz4),
-            "dicts": self._write_dicts,
+            "dicts": partial(self._write_encoded, msgspec.json.Encoder().encode),
         }
 
     # Writing
@@ -227,10 +228,12 @@ class KafkaClient:
             else:
                 produce(topic, value, key, headers=headers)
 
-    async def _write_dicts(self, topic: str, load: Load) -> None:
+    async def write_orders(self, topic: str, load: Load, form: Form) -> None:
+        await self._write_encoded(form.encode, topic, load)
+
+    async def _write_encoded(self, encode: Callable[[Any], bytes], topic: str, load: Load) -> None:
         await self._wait_for_capacity(self._producer)
         produce: Any = self._producer.produce
-        encode = msgspec.json.Encoder().encode
         for key, value, headers in load.records:
             if headers is None:
                 produce(topic, encode(value), key)
@@ -300,6 +303,19 @@ class KafkaClient:
                 total = 0
                 for message in messages:
                     total += decode(message.value())[SUMMED]
+                count -= len(messages)
+                yield total
+                await asyncio.sleep(0)
+
+    async def read_orders(self, topic: str, count: int, form: Form) -> AsyncGenerator[int, None]:
+        decode = form.decode
+        points = form.points
+        with contextlib.closing(self._consumer(topic, None)) as consumer:
+            while count > 0:
+                messages = consumer.consume(min(count, 10_000), 1.0)
+                total = 0
+                for message in messages:
+                    total += points(decode(message.value()))
                 count -= len(messages)
                 yield total
                 await asyncio.sleep(0)

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from aegis_cluster.bench.stage import Stage
     from aegis_cluster.client.publish.producer import Producer
     from aegis_cluster.client.read.subscriber import Subscriber
+    from tools.benchmarks.orders import Form
     from tools.benchmarks.system import Load, Record, Writer
 
 DRAIN_AFTER: Final = 1_000
@@ -124,6 +125,9 @@ class Ours(OurNodes):
                     post(topic, value, key, headers=headers)
             await producer.drain()
 
+    async def write_orders(self, topic: str, load: Load, form: Form) -> None:
+        await self._post(self._producer, topic, load)
+
     async def _send(self, topic: str, load: Load) -> None:
         send = self._producer.send
         for key, value, headers in load.records:
@@ -171,6 +175,19 @@ class Ours(OurNodes):
         async with self._subscribe(topic, group) as subscriber:
             async for message in subscriber:
                 total += message.payload[SUMMED]
+                count -= 1
+                if count % 10_000 == 0:
+                    yield total
+                    total = 0
+                    if count == 0:
+                        return
+
+    async def read_orders(self, topic: str, count: int, form: Form) -> AsyncGenerator[int, None]:
+        points = form.points
+        total = 0
+        async with self._engine.subscribe(topic, EARLIEST, type=form.kind) as subscriber:
+            async for message in subscriber:
+                total += points(message.payload)
                 count -= 1
                 if count % 10_000 == 0:
                     yield total

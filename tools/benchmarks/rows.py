@@ -84,6 +84,15 @@ def _waiting(
     )
 
 
+def _typed(work: str, title: str, writing: float, reading: float) -> Row:
+    """The row of one form of orders, with its goals."""
+    lines = (
+        Line(f"Writing {title}, records/s", (KAFKA,), (writing, writing)),
+        Line(f"Reading {title}, records/s", (KAFKA,), (reading, reading), figure="read"),
+    )
+    return Row(f"orders.{work}", lines, warm_s=3, rounds=3)
+
+
 _KAFKAS: Final = (KAFKA, UNSYNCED)
 _BROKERS: Final = (*_KAFKAS, NATS)
 _POSTGRES: Final = ("postgres",)
@@ -166,7 +175,13 @@ WAITING: Final = {
     "wait_append": Row("waiting.appends", _waiting("one append", time=0.7)),
     "wait_task": Row("waiting.tasks", _waiting("a task's round trip", time=0.55)),
 }
-ROWS: Final = MAIN | WAITING | {
+TYPED: Final = {
+    "dataclasses": _typed("as_dataclasses", "dataclasses", 1.2, 1.15),
+    "structs": _typed("as_structs", "msgspec structs", 1.2, 1.15),
+    "pydantic": _typed("as_pydantic", "Pydantic models", 1, 1.15),
+    "typed_dicts": _typed("as_dicts", "dicts with decimals, times and UUIDs", 0.9, 0.6),
+}
+ROWS: Final = MAIN | WAITING | TYPED | {
     "batches": Row("load.batches", (
         Line("Keyed batches, records/s", _BROKERS),
         Line("The same with confluent-kafka", _KAFKAS, own=GATEWAY),

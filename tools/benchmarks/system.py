@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     )
     from signal import Signals
 
+    from tools.benchmarks.orders import Form
+
 NODES: Final = 3
 LOOK_S: Final = 0.02
 LINGER_MS: Final = 200
@@ -51,7 +53,7 @@ class Load:
         self.values = [value for _, value, _ in records]
         keys = [key for key, _, _ in records]
         self.keys = keys if any(keys) else None
-        self.size = sum(map(len, self.values))
+        self.size = sum(len(value) for value in self.values if isinstance(value, bytes))
 
     def __len__(self) -> int:
         return len(self.records)
@@ -106,6 +108,12 @@ class GroupSystem(System, Protocol):
 
     def read_dicts(self, topic: str, count: int, group: str) -> AsyncGenerator[int, None]:
         """The same for decoded JSON, with the sums of `SUMMED` in place of sizes."""
+
+    async def write_orders(self, topic: str, load: Load, form: Form) -> None:
+        """Hand typed records to the client, with one call for each."""
+
+    def read_orders(self, topic: str, count: int, form: Form) -> AsyncGenerator[int, None]:
+        """Read typed records without a group, and yield the sums of their points."""
 
 
 def new_name() -> str:
