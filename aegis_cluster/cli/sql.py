@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import islice
@@ -23,6 +24,7 @@ from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.host.replacing import replacing
 from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.query.calls import answer
+from aegis_cluster.query.export_losses import WatchedExport
 from aegis_cluster.query.results import WRITERS, names_of, rows_of, text_of
 
 if TYPE_CHECKING:
@@ -104,15 +106,18 @@ async def sql(
         _show(*shown)
         _remark(remarks)
         return
+    is_shown = output is None and sys.stdout.isatty()
     # A query may fail late, or begin again, so nobody sees its result before it is whole.
     with _delivering(output) as temporary:
 
-        def save(result: Any) -> int:
+        def save(result: Any) -> tuple[int, list[str]]:
+            watched = None if kind == "parquet" or is_shown else WatchedExport(result, kind)
             with temporary.open("wb") as file:
-                return WRITERS[kind](result, file)
+                count = WRITERS[kind](watched or result, file)
+            return count, list(watched.remarks()) if watched else []
 
-        count, remarks = await ask(save)
-        _remark(remarks)
+        (count, losses), remarks = await ask(save)
+        _remark([*remarks, *losses])
     if output is not None:
         note(f"{pluralize(count, 'row')} in {output}.")
 

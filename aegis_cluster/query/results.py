@@ -106,15 +106,19 @@ def write_csv(result: Any, file: BinaryIO) -> int:
     from pyarrow import types
 
     def write(cells: Iterable[str]) -> None:  # the csv module cannot quote single cells
-        file.write(f"{','.join(cells) or _EMPTY}\r\n".encode())
+        file.write(f"{','.join(cells)}\r\n".encode())
 
     are_text = [
         types.is_string(kind) or types.is_large_string(kind) for kind in result.schema.types
     ]
-    write(map(_cell, names_of(result)))
+    # An import skips an empty row. Quotes mark it, and mean null in a column that is not text.
+    empty_row = [""] * len(are_text)
+    empty_row[are_text.index(False) if False in are_text else 0] = _EMPTY
+    write(_cell(name, not name) for name in names_of(result))
     count = 0
     for row in rows_of(result):
-        write(map(_cell, row, are_text))
+        cells = list(map(_cell, row, are_text))
+        write(cells if any(cells) else empty_row)
         count += 1
     return count
 

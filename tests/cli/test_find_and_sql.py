@@ -3,6 +3,7 @@
 import csv
 import io
 import json
+import shlex
 import sys
 from datetime import UTC, datetime, timedelta
 
@@ -97,6 +98,51 @@ def test_results_keep_text_as_text(aegis, tmp_path):
     _, *cells = csv.reader(io.StringIO(aegis("sql", query, "--format", "csv").out))
     assert [text for text, _ in cells] == ["'=1+1", "'@cmd", "'-2+3", *ODD[3:]]
     assert cells[0][1] == "-3"
+
+
+@pytest.mark.parametrize("suffix", ["csv", "jsonl", "parquet"])
+def test_an_export_comes_back_with_its_types(aegis, suffix):
+    query = """FROM (VALUES
+        (-9.90, 123456789012345678.91, DATE '2026-01-31', TIMESTAMPTZ '2026-01-31 12:00:00.5Z',
+         TIMESTAMP '2026-01-31 12:00', '007', 0.1::DOUBLE, true),
+        (NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL)
+    ) v("net price", long, day, moment, wall, zip, share, ok)"""
+    said = aegis("sql", query, "-o", f"out.{suffix}").err
+    options = shlex.split(said.partition("`aegis publish`")[2].partition(".\n")[0])
+    aegis("publish", f"back-{suffix}", f"out.{suffix}", *options)
+    columns = '"net price", long, day, moment, wall, zip, share, ok'
+    back = f'SELECT {columns} FROM "back-{suffix}" ORDER BY "offset"'
+    assert aegis("sql", back, "--json").out == aegis("sql", query, "--json").out
+    types = "SELECT typeof(COLUMNS(*))[:5] FROM ({}) LIMIT 1"
+    assert aegis("sql", types.format(back), "--format=csv").out.split()[-1] == (
+        "DECIM,DECIM,DATE,TIMES,TIMES,VARCH,DOUBL,BOOLE"
+    )
+
+
+@pytest.mark.parametrize(
+    ("value", "changed_in"),
+    [
+        ("[1]", ["csv"]),
+        ("NULL::TEXT", ["csv"]),
+        ("[1.5]", ["csv", "json"]),
+        ("'a'::BLOB", ["csv", "json"]),
+        ("'nan'::DOUBLE", ["csv", "json"]),
+        ("sum(1)", []),
+    ],
+)
+def test_an_export_names_what_an_import_would_change(aegis, value, changed_in):
+    for form in ("csv", "json"):
+        said = aegis("sql", f"SELECT {value} AS a", "--format", form).err
+        assert ("cannot hold all values of a" in said) == (form in changed_in)
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [("[1]", "no object"), ('{"b": 1}', "no field 'a'"), ('{"a": 1.25}', "does not fit")],
+)
+def test_json_that_does_not_fit_its_declared_type_is_refused(aegis, tmp_path, line, words):
+    (tmp_path / "in.jsonl").write_text(line)
+    assert words in aegis("publish", "t", "in.jsonl", "--type", "a=DECIMAL(4,1)", code=1).err
 
 
 def test_a_declared_type_its_remark_and_a_plan(aegis):

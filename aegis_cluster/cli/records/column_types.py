@@ -1,4 +1,4 @@
-"""Converts the text of CSV columns to the types that the user declares."""
+"""Converts the text of fields to the types that the user declares."""
 
 from __future__ import annotations
 

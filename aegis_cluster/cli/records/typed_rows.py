@@ -1,10 +1,11 @@
-"""Gives the rows of a CSV file their types: the declared ones, and those that the values show."""
+"""Gives rows their types: the declared ones, and in CSV also those that the values show."""
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
+from decimal import Decimal
 from functools import partial
 from itertools import islice, repeat
 from typing import TYPE_CHECKING, Any, Final
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.cli.records.inference import MISSING, InferredColumn, Kind, with_point
 from aegis_cluster.cli.records.row import BadInput
 from aegis_cluster.cli.records.table import shortened
+from aegis_cluster.wire import exact_json
 
 if TYPE_CHECKING:
     from aegis_cluster.cli.records.column_types import DeclaredType
@@ -114,6 +116,23 @@ class TypedRows:
             return None
         is_marked = self._mark is not None and declared.is_number
         return declared.parse(with_point(text, self._mark or ".") if is_marked else text)
+
+
+def with_declared_types(declared: Mapping[str, DeclaredType], row: Row) -> Row:
+    """Return an object of JSON with these types in its fields. Raises `BadInput`."""
+    if not isinstance(row.value, dict):
+        raise row.bad("is no object, so it has no fields for --type")
+    fields = dict(row.value)
+    for name, kind in declared.items():
+        if name not in fields:
+            raise row.bad(f"has no field {name!r} for --type; give it the value null")
+        if (value := fields[name]) is not None:
+            text = str(value) if isinstance(value, str | Decimal) else exact_json.text_of(value)
+            try:
+                fields[name] = kind.parse(text)
+            except ValueError:
+                raise row.bad(f"{name!r} is {text!r:.60}, which does not fit {kind.name}") from None
+    return row._replace(value=fields)
 
 
 def _valid_rows(rows: Iterator[Row]) -> list[Row]:

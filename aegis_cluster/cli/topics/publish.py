@@ -45,7 +45,7 @@ from aegis_cluster.cli.records import (
 )
 from aegis_cluster.cli.records.column_types import TYPE_NAMES, DeclaredType, declared_types
 from aegis_cluster.cli.records.kinds import format_of_objects
-from aegis_cluster.cli.records.typed_rows import TypedRows
+from aegis_cluster.cli.records.typed_rows import TypedRows, with_declared_types
 from aegis_cluster.cli.topics.delayed_commands import publish_delayed, when_of
 from aegis_cluster.cli.topics.publish_progress import PublishProgress
 from aegis_cluster.cli.topics.row_reader import RowFeed
@@ -147,7 +147,7 @@ def _types(
     metavar="COLUMN=TYPE",
     callback=_types,
     multiple=True,
-    help=f"For CSV: store a column as {TYPE_NAMES}; may be repeated.",
+    help=f"For CSV and JSON: store a field as {TYPE_NAMES}; may be repeated.",
 )
 @click.option(
     "--null-value",
@@ -236,7 +236,6 @@ def publish(
     types = TypedRows(declared, null_values, DECIMAL_MARKS.get(decimal or ""), infers=not as_text)
     for_tables = {
         "--columns": columns,
-        "--type": declared,
         "--null-value": null_values,
         "--skip-lines": skip_lines,
         "--decimal": decimal,
@@ -250,6 +249,10 @@ def publish(
             form = decided(source, kind)
             if form not in TABLES and (given := [name for name in for_tables if for_tables[name]]):
                 raise click.UsageError(f"{given[0]} is for CSV, which this is not (see --format)")
+            if declared and (are_messages or form not in (*TABLES, "json", "jsonl")):
+                raise click.UsageError(
+                    "--type is for CSV and JSON, which this is not (see --format)"
+                )
             if key is not None and form == "lines":
                 raise click.UsageError(
                     "--key needs fields, and plain lines have none (see --format)"
@@ -262,7 +265,9 @@ def publish(
             if are_messages:
                 chunks = partial(_of_messages, rows, source, repartition, bool(when))
             else:
-                typed = types if form in TABLES else None
+                typed: Callable[[Row], Row] | None = types.convert if form in TABLES else None
+                if declared and typed is None:
+                    typed = partial(with_declared_types, declared)
                 chunks = partial(_of_payloads, _with_hint(rows), KeyField(key, none_values), typed)
             may_create = source.size is not None and not are_messages
             advance = partial(_show, bars, source)
@@ -357,7 +362,7 @@ async def _created(engine: StreamingEngine, topic: str) -> TopicDescription:
 def _of_payloads(
     rows: Iterator[Row],
     keys: KeyField,
-    types: TypedRows | None,
+    typed: Callable[[Row], Row] | None,
     _: StreamingEngine,
     topic: TopicDescription,
 ) -> AsyncIterator[list[Row]]:
@@ -366,8 +371,8 @@ def _of_payloads(
 
     def keyed(row: Row) -> Row:
         key = keys.of(row)
-        if types:
-            row = types.convert(row)
+        if typed:
+            row = typed(row)
         _check(row, key, topic)
         return row if keys.field is None else row._replace(value=Message(key, row.value))
 
