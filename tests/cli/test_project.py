@@ -11,7 +11,6 @@ import pytest
 
 from aegis_cluster.cli.app import run
 from aegis_cluster.errors import ConfigError, Unavailable
-from aegis_cluster.integrations.celery.address import Address
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.sync import StreamingEngine
 
@@ -76,11 +75,26 @@ def test_a_file_in_a_directory_of_everybody_is_no_project(project):
         StreamingEngine.connect()
 
 
-def test_celery_refuses_a_relative_directory_that_lies_elsewhere(project, monkeypatch):
-    StreamingEngine.open("celery-data").start().close()
-    monkeypatch.chdir("jobs")
-    with pytest.raises(ConfigError, match=r"aegis init \./celery-data"):
-        Address.of(["aegis://./celery-data"], {})
+@pytest.mark.processes
+@pytest.mark.slow
+def test_celery_begins_a_relative_directory_only_beside_its_application(project):
+    def address_from(directory):
+        command = [sys.executable, "-c", program]
+        variables = os.environ | {"PYTHONPATH": os.pathsep.join([str(project), *sys.path])}
+        return subprocess.run(command, cwd=directory, env=variables, capture_output=True, text=True)
+
+    (project / "shop").mkdir()
+    (project / "shop/tasks.py").write_text("from celery import Celery\napp = Celery()")
+    program = """
+import shop.tasks
+from aegis_cluster.integrations.celery.address import Address
+print(Address.of(["aegis://./celery-data"], {}).bootstrap)
+"""
+    assert address_from(project).stdout == f"{project / 'celery-data'}\n"
+    for elsewhere in (project / "jobs", project.parent):
+        assert "aegis init ./celery-data" in address_from(elsewhere).stderr
+    (project / "jobs/celery-data").mkdir()
+    assert address_from(project / "jobs").stdout == f"{project / 'jobs/celery-data'}\n"
 
 
 @pytest.mark.processes

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import hashlib
-import logging
 import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from functools import cache, lru_cache
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
@@ -16,8 +15,6 @@ from urllib.parse import parse_qsl, unquote
 from aegis_cluster.basics.options import check_names, invalid_option
 from aegis_cluster.client.location import locate
 from aegis_cluster.errors import ConfigError
-
-log = logging.getLogger(__name__)
 
 SCHEME: Final = "aegis://"
 _PREFIX: Final = re.compile(r"[A-Za-z0-9][\w.-]{0,59}", re.ASCII)
@@ -90,24 +87,31 @@ def _bootstrap(place: str) -> str | None:
     return _absolute(found.expanduser()) if isinstance(found, Path) else place
 
 
-@cache
-def _log_new(path: str) -> None:
-    log.warning("%s is a new, empty directory. Workers that start elsewhere do not read it.", path)
-
-
 def _absolute(path: Path) -> str:
-    """Return a directory as it is named from here. Raises `ConfigError` if the program has started
-    outside its project, as from cron, since no worker would read a new directory there."""
-    if not path.is_absolute() and not path.exists():
-        for root in (*map(Path, sys.path), *Path.cwd().parents):
-            if os.path.isfile(Path(root, path, "identity")):
-                raise ConfigError(
-                    f"{os.path.abspath(path)} does not exist, but {Path(root, path)} does. Give the"
-                    f" URL an absolute path, or run `aegis init ./{path}` in {root} and write"
-                    f" {SCHEME} alone."
-                )
-        _log_new(os.path.abspath(path))
+    """Return a directory as it is named from here. Raises `ConfigError` for a new one, unless this
+    is where the application lies: if cron starts a sender elsewhere, no worker would read it."""
+    if not path.is_absolute() and not path.exists() and _application_roots() != {Path.cwd()}:
+        raise ConfigError(
+            f"{os.path.abspath(path)} does not exist, and the Celery application is not in the"
+            " current directory, so its workers may use another one. Give the URL an absolute"
+            f" path, or run `aegis init ./{path}` in the project and write {SCHEME} alone."
+        )
     return os.path.abspath(path)
+
+
+def _application_roots() -> set[Path]:
+    """The directories from which the modules that have a Celery application were imported."""
+    from celery import Celery
+
+    roots = set()
+    for name, module in list(sys.modules.items()):
+        names = dict(getattr(module, "__dict__", {}))
+        has_app = any(issubclass(type(value), Celery) for value in names.values())
+        if has_app and names.get("__file__") and name.partition(".")[0] != "celery":
+            package = names.get("__package__")
+            depth = len(package.split(".")) if package else 0
+            roots.add(Path(names["__file__"]).parents[depth].resolve())
+    return roots
 
 
 @lru_cache(maxsize=1_024)
