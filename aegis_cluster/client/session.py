@@ -10,7 +10,7 @@ import math
 import sys
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
@@ -190,10 +190,17 @@ class Session:
         """By topic, the latest upcasters and keys that an `EventStore` of this engine has got."""
         self.task_calls: dict[str, Any] = {}
         """By topic, the `TaskClient` that all its tasks share."""
+        self.open_on_use: Callable[[], Awaitable[None]] | None = None
+        """Opens the engine, if it has been neither opened nor closed yet."""
         self._cluster: ClusterClient | None = None
         self.connect: Callable[[], ClusterClient] | None = None
         self._background: BackgroundThread | None = None
         self._reporter: Reporter | None = None
+
+    async def ready(self) -> None:
+        """Open the engine if this is its first use."""
+        if self.open_on_use is not None:
+            await self.open_on_use()
 
     def use(self, cluster: ClusterClient, connect: Callable[[], ClusterClient]) -> None:
         """Send requests to this cluster, whose nodes may not answer yet.
@@ -265,8 +272,7 @@ class Session:
                 )
             raise Misuse(
                 "The engine is not open. Write `async with StreamingEngine.connect() as engine`, or"
-                " `engine = await StreamingEngine.connect().start()`. The engine of"
-                " aegis_cluster.sync needs neither."
+                " `engine = await StreamingEngine.connect().start()`."
             )
         if self._cluster.failure is not None:
             raise self._cluster.failure

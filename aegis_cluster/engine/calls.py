@@ -140,6 +140,7 @@ class EngineCalls:
         Raises `TopicExists`, `InvalidTopic`, `NotEnoughReplicas`, `ConfigError`, `RequestTimeout`,
         `OutcomeUnknown`.
         """
+        await self.session.ready()
         config = parse_options(TopicConfig, config, options)
         deadline = self.deadline(timeout)
         await create_named_topic(
@@ -170,6 +171,7 @@ class EngineCalls:
         Raises `TopicNotFound`, `InvalidTopic` (fewer partitions, or an impossible value),
         `NotEnoughReplicas`, `ConfigError`, `OutcomeUnknown`, and `Misuse` without any option.
         """
+        await self.session.ready()
         wanted = parse_options(TopicConfig, config, changes)
         if wanted == TopicConfig():
             raise Misuse("Nothing to alter was given; for example retention='1d'.")
@@ -186,10 +188,12 @@ class EngineCalls:
     async def delete_topic(self, name: str, *, timeout: Timeout = None) -> None:
         """Delete a topic and all its messages, also delayed ones. Raises `TopicNotFound`,
         `RequestTimeout`, `OutcomeUnknown`."""
+        await self.session.ready()
         await self.cluster.delete_topic(arguments.name(name), self.deadline(timeout))
 
     async def list_topics(self, *, timeout: Timeout = None) -> list[str]:
         """The names of all topics, sorted. Raises `Unavailable` if no node answers in time."""
+        await self.session.ready()
         await self.cluster.refresh(None, self.deadline(timeout))
         return sorted(name for name in self.cluster.metadata.topics if not is_internal_topic(name))
 
@@ -198,6 +202,7 @@ class EngineCalls:
         `Unavailable`."""
         from aegis_cluster.client.topic_description import TopicDescription
 
+        await self.session.ready()
         await self.cluster.find([arguments.name(name)], self.deadline(timeout))
         info = self.cluster.metadata.topic(name)
         nodes = self.cluster.metadata.nodes
@@ -220,6 +225,7 @@ class EngineCalls:
         from aegis_cluster.client.message import PartitionOffsets
         from aegis_cluster.client.read.offsets import list_offsets
 
+        await self.session.ready()
         topic = arguments.name(topic)
         deadline = self.deadline(timeout)
         await self.cluster.refresh_partitions(topic, deadline)
@@ -244,6 +250,7 @@ class EngineCalls:
         from aegis_cluster.client.read.checkpoint import Checkpoint
         from aegis_cluster.client.read.continuity import check
 
+        await self.session.ready()
         topic = arguments.name(topic)
         deadline = self.deadline(timeout)
         stored = Checkpoint.of(checkpoint)
@@ -257,6 +264,7 @@ class EngineCalls:
         `Unavailable`."""
         from aegis_cluster.client.read.offsets import offsets_of_topics
 
+        await self.session.ready()
         deadline = self.deadline(timeout)
         await self.cluster.refresh(None, deadline)
         metadata = self.cluster.metadata
@@ -296,6 +304,7 @@ class EngineCalls:
         from aegis_cluster.wire.models.reading import model_of
         from aegis_cluster.wire.topic_rules import check_topic_name
 
+        await self.session.ready()
         check_topic_name(arguments.name(topic))
         if type is None or not isinstance(registry, str | None):
             raise Misuse("register_schema() takes a topic and a type, and text as registry=.")
@@ -328,6 +337,7 @@ class EngineCalls:
 
         Raises `TopicNotFound`, `MessageTooLarge`, `UnsupportedPayload`, `OutcomeUnknown`, ….
         """
+        await self.session.ready()
         producer = (
             self._own_producer() if delay is None and at is None else self._delayed_producer()
         )
@@ -366,6 +376,7 @@ class EngineCalls:
         """
         from aegis_cluster.client.publish.many import all_or_partly
 
+        await self.session.ready()
         hint = "give a list of topics; publish() takes one"
         names = [arguments.name(topic) for topic in arguments.iterable(topics, "topics", hint)]
         more: Any = {"key": key, "headers": headers, "timestamp": timestamp, "timeout": timeout}
@@ -388,6 +399,7 @@ class EngineCalls:
         Raises `PartlyPublished` if only some are stored. It lists the messages that were rejected,
         and those that may or may not be stored.
         """
+        await self.session.ready()
         deadline = self.deadline(timeout)
         publish = self._own_producer()._publish_many  # noqa: SLF001
         sending = publish(topic, messages, keys, deadline, is_fixed=timeout is not None)
@@ -464,6 +476,7 @@ class EngineCalls:
         """
         from aegis_cluster.client.tasks.enqueueing import TaskNaming, enqueue
 
+        await self.session.ready()
         topic = arguments.name(topic)
         deadline = self.deadline(timeout)
         naming = TaskNaming.of(id, unique, delay, at)
@@ -494,6 +507,7 @@ class EngineCalls:
         """
         from aegis_cluster.client.tasks.enqueueing import enqueue, paired
 
+        await self.session.ready()
         topic = arguments.name(topic)
         deadline = self.deadline(timeout)
         tasks = paired(messages, keys)
@@ -534,6 +548,7 @@ class EngineCalls:
         """
         from aegis_cluster.client.tasks.listing import list_tasks
 
+        await self.session.ready()
         topic = arguments.name(topic)
         limit = arguments.integer(limit, "limit", least=1)
         function = None if function is None else arguments.name(function, "function")
@@ -550,6 +565,7 @@ class EngineCalls:
         """
         from aegis_cluster.client.tasks.cancelling import cancel_by_key
 
+        await self.session.ready()
         topic = arguments.name(topic)
         return await cancel_by_key(self.session, topic, key, lambda: self.deadline(timeout))
 
@@ -572,6 +588,7 @@ class EngineCalls:
         """
         from aegis_cluster.client.publish import delayed
 
+        await self.session.ready()
         return await delayed.cancel(self.cluster, id, self.deadline(timeout))
 
     async def count_delayed(self, *, timeout: Timeout = None) -> list[DelayedCount]:
@@ -579,6 +596,7 @@ class EngineCalls:
         `RequestTimeout`."""
         from aegis_cluster.client.publish import delayed
 
+        await self.session.ready()
         return (await delayed.count(self.cluster, self.deadline(timeout)))[0]
 
     async def list_delayed(
@@ -588,6 +606,7 @@ class EngineCalls:
         `RequestTimeout`."""
         from aegis_cluster.client.publish import delayed
 
+        await self.session.ready()
         topic = arguments.name(topic)
         limit = arguments.integer(limit, "limit", least=1)
         return await delayed.list_delayed(self.cluster, topic, limit, self.deadline(timeout))
@@ -598,6 +617,7 @@ class EngineCalls:
         """All transactional ids, sorted by name. Raises `RequestTimeout`."""
         from aegis_cluster.client.publish import transactional_ids
 
+        await self.session.ready()
         return await transactional_ids.list_ids(self.cluster, self.deadline(timeout))
 
     async def describe_transaction(
@@ -607,6 +627,7 @@ class EngineCalls:
         `NoOpenTransaction` for an unknown id, `RequestTimeout`."""
         from aegis_cluster.client.publish import transactional_ids
 
+        await self.session.ready()
         name = arguments.name(transactional_id, "transactional_id")
         return await transactional_ids.describe_id(self.cluster, name, self.deadline(timeout))
 
@@ -616,6 +637,7 @@ class EngineCalls:
         `OutcomeUnknown`."""
         from aegis_cluster.client.publish import transaction_calls
 
+        await self.session.ready()
         name = arguments.name(transactional_id, "transactional_id")
         await transaction_calls.abort(self.cluster, name, self.deadline(timeout))
 
@@ -631,6 +653,7 @@ class EngineCalls:
         """All consumer groups, sorted by name. Raises `RequestTimeout`."""
         from aegis_cluster.client.read import consumer_group
 
+        await self.session.ready()
         return await consumer_group.list_groups(self.cluster, self.deadline(timeout))
 
     # ---- persistent subscriptions
@@ -671,6 +694,7 @@ class EngineCalls:
         """All persistent subscriptions, or those of one topic. Raises `RequestTimeout`."""
         from aegis_cluster.client.subscriptions.persistent import listed
 
+        await self.session.ready()
         return await listed(self.cluster, topic, self.deadline(timeout))
 
     # ---- reading
@@ -751,7 +775,8 @@ class EngineCalls:
         count = arguments.integer(count, "count", least=1)
         typed = typed_reader(self.session, type)
         return History(
-            lambda: last_messages(self.cluster, topic, count, self.deadline(timeout), typed)
+            self.session,
+            lambda: last_messages(self.cluster, topic, count, self.deadline(timeout), typed),
         )
 
     def history_after(
@@ -776,7 +801,8 @@ class EngineCalls:
         time_ms = max(0, to_ms(timestamp))
         typed = typed_reader(self.session, type)
         return History(
-            lambda: messages_after(self.cluster, topic, time_ms, self.deadline(timeout), typed)
+            self.session,
+            lambda: messages_after(self.cluster, topic, time_ms, self.deadline(timeout), typed),
         )
 
     # ---- searching and asking
@@ -822,7 +848,8 @@ class EngineCalls:
         report_progress = checked_progress(on_progress)
         payloads = partial(Payloads, self.session, deadline)
         return Messages(
-            lambda: Searcher(self.cluster, search, payloads(), deadline, report_progress).run()
+            self.session,
+            lambda: Searcher(self.cluster, search, payloads(), deadline, report_progress).run(),
         )
 
     @copies_args(parameters=as_copy, types=as_copy)
@@ -849,6 +876,7 @@ class EngineCalls:
         """
         from aegis_cluster.query.calls import answer, with_remarks
 
+        await self.session.ready()
         report_progress = checked_progress(on_progress)
         asked = answer(
             self.session,
@@ -882,6 +910,7 @@ class EngineCalls:
         """
         from aegis_cluster.query.calls import table_of
 
+        await self.session.ready()
         return await table_of(
             self.session,
             topic,

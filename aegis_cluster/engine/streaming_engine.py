@@ -54,6 +54,7 @@ from aegis_cluster.engine.calls import (
 )
 from aegis_cluster.engine.channel import Channel
 from aegis_cluster.errors import AegisError, ConfigError, Misuse
+from aegis_cluster.host.sealed_loop import refuse_in_workflow
 
 if TYPE_CHECKING:
     from aegis_cluster.backup.summary import BackupInfo
@@ -61,7 +62,7 @@ if TYPE_CHECKING:
     from aegis_cluster.basics.quantities import Seconds, Timeout
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.health import Health
-    from aegis_cluster.client.leases import PendingLease
+    from aegis_cluster.client.leases import Lease, PendingLease
     from aegis_cluster.client.location import Location
     from aegis_cluster.config import HostPort, StreamingConfig
     from aegis_cluster.engine.embedded import EmbeddedNode
@@ -78,8 +79,11 @@ FORKED_CONNECT_S: Final = 1.0
 
 
 class StreamingEngine(EngineCalls):
-    """The connection of an application to its cluster, made by `open` or `connect`. An async
-    context manager for one event loop."""
+    """The connection of an application to its cluster, made by `open` or `connect`.
+
+    It opens at its first call, or at the beginning of an `async with` block. The end of that
+    block or of its event loop closes it.
+    """
 
     def __init__(
         self,
@@ -118,6 +122,9 @@ class StreamingEngine(EngineCalls):
             self._keys = link_keys(keys, self.settings)
         self.session = Session(self.settings, timeout_s)
         """The connections and defaults, for the other parts of this package."""
+        self.session.open_on_use = self._open_on_use
+        self._opening = asyncio.Lock()
+        self._was_entered = False
         self._node: EmbeddedNode | SharedDirectory | None = None
         self._is_dropped: Callable[[], bool] | None = None
         """A function that returns whether the program has dropped the blocking form of this
@@ -274,8 +281,22 @@ class StreamingEngine(EngineCalls):
             """Python looks for this before it calls `__enter__`."""
 
     async def __aenter__(self) -> Self:
-        if self.session.is_open:
+        if self._was_entered and self.session.is_open:
             raise Misuse("The engine is open already.")
+        await self.session.ready()
+        if not self.session.is_open:  # it was closed
+            await self._open()
+        self._was_entered = True
+        return self
+
+    async def _open_on_use(self) -> None:
+        refuse_in_workflow("calls the cluster")
+        async with self._opening:  # several tasks may make their first call at once
+            if self.session.open_on_use is not None and not self.session.is_open:
+                await self._open()
+            self.session.open_on_use = None
+
+    async def _open(self) -> None:
         self.session.home = OwningLoop(self.close, self.session.is_sending)
         try:
             self.session.home.enter()
@@ -284,9 +305,8 @@ class StreamingEngine(EngineCalls):
             else:
                 await self.session.open(*await self._open_directory(self._directory))
         except BaseException:
-            await self.close()
+            await self._close(None)
             raise
-        return self
 
     async def _open_directory(
         self, directory: Path
@@ -322,6 +342,8 @@ class StreamingEngine(EngineCalls):
     async def _connect_again(self) -> None:
         """Open the engine of a forked process. If no node answers at once, the call that needs the
         engine tries on, within its own timeout."""
+        self.session.open_on_use = None
+        self._was_entered = True
         self.session.home = OwningLoop(self.close, self.session.is_sending)
         self.session.home.enter()
         if self._directory is None:
@@ -385,6 +407,10 @@ class StreamingEngine(EngineCalls):
         Raises `Misuse` on another event loop while the engine's own is open. In a forked process it
         does nothing.
         """
+        self.session.open_on_use = None
+        await self._close(timeout)
+
+    async def _close(self, timeout: Timeout) -> None:
         home = self.session.home
         if home is None or home.is_inherited:
             return
@@ -490,6 +516,7 @@ class StreamingEngine(EngineCalls):
         from aegis_cluster.backup.notice import holding_backup_lease, note_failed, note_finished
         from aegis_cluster.backup.summary import summary_of
 
+        await self.session.ready()
         on_progress = checked_progress(on_progress)
         timeout_s = self.request_timeout if timeout is None else arguments.seconds(timeout)
         try:
@@ -528,10 +555,13 @@ class StreamingEngine(EngineCalls):
         from aegis_cluster.client.leases import Leases, PendingLease
 
         timeout_s = self.request_timeout if timeout is None else timeout
-        acquire = Leases(self.cluster).acquire
-        return PendingLease(
-            partial(acquire, name, ttl=ttl, holder=holder, wait=wait, timeout=timeout_s)
-        )
+
+        async def acquire() -> Lease:
+            await self.session.ready()
+            leases = Leases(self.cluster)
+            return await leases.acquire(name, ttl=ttl, holder=holder, wait=wait, timeout=timeout_s)
+
+        return PendingLease(acquire)
 
     def channel(self, topic: str, *, type: TypeOf[ModelT] = NO_TYPE) -> Channel[ModelT]:
         """The calls of this engine for one topic, without its name as the first argument.

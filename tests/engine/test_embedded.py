@@ -21,7 +21,6 @@ from freezegun import freeze_time
 from aegis_cluster import Message, Offset, StreamingEngine, TopicConfig, sync
 from aegis_cluster.broker.replica.partition import Partition
 from aegis_cluster.client.read.offsets import list_offsets
-from aegis_cluster.client.session import Session
 from aegis_cluster.config import NodeAddress
 from aegis_cluster.errors import (
     ConfigError,
@@ -192,35 +191,49 @@ def test_an_engine_can_be_started_and_closed_without_a_block(tmp_path: Path) -> 
     assert run(main) == [1, 1]
 
 
-def test_an_engine_that_was_not_entered_refuses_calls(tmp_path: Path) -> None:
-    with pytest.raises(Misuse, match="not open"):
-        run(opened(tmp_path).list_topics)
-    assert list(tmp_path.iterdir()) == []
+def test_an_engine_opens_once_at_its_first_calls(tmp_path: Path) -> None:
+    async def main() -> list[int]:
+        engine = opened(tmp_path)
+        assert os.listdir(tmp_path) == []
+        await asyncio.gather(engine.create_topic("a"), engine.create_topic("b"))
+        async with engine:
+            await engine.publish("a", 1)
+        with pytest.raises(Misuse, match="not open"):
+            await engine.list_topics()
+        return [message.payload for message in await opened(tmp_path).history("a", 9)]
+
+    assert run(main) == [1]
 
 
-@pytest.mark.parametrize(
-    "step", [(in_process.InProcessNode, "start"), (Session, "open")], ids=["node", "client"]
-)
-def test_a_cancelled_start_releases_the_directory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: tuple[type, str]
-) -> None:
-    """It is cancelled when the start of its node, or of its client, has just begun."""
-    begin = getattr(*step)
-
-    async def work() -> None:
-        def cancelled_meanwhile(*given: Any) -> Any:
-            monkeypatch.undo()
-            task.get_loop().call_soon_threadsafe(task.cancel)
-            return begin(*given)
-
-        monkeypatch.setattr(*step, cancelled_meanwhile)
-        task = asyncio.create_task(opened(tmp_path).__aenter__())
-        with pytest.raises(asyncio.CancelledError):
-            await task
+@pytest.mark.parametrize("first", ["producer", "subscribe", "queue", "lease"])
+def test_each_kind_of_use_opens_the_engine(tmp_path: Path, first: str) -> None:
+    async def main() -> None:
         async with opened(tmp_path) as engine:
             await engine.create_topic("t")
+        engine = opened(tmp_path)
+        uses = {
+            "producer": engine.producer,
+            "subscribe": lambda: engine.subscribe("t"),
+            "queue": lambda: engine.persistent_subscription("t", "q"),
+            "lease": lambda: engine.lease("l"),
+        }
+        async with uses[first]():
+            pass
+        assert await engine.healthy("t")
 
-    run(work)
+    run(main)
+
+
+def test_a_first_call_that_cannot_open_the_engine_can_be_repeated(tmp_path: Path) -> None:
+    async def main() -> None:
+        second = opened(tmp_path)
+        async with opened(tmp_path):
+            with pytest.raises(NotReady):
+                await second.create_topic("t")
+        await second.create_topic("t")
+        assert await second.healthy("t")
+
+    run(main)
 
 
 def test_two_engines_in_two_directories_are_independent(tmp_path: Path) -> None:

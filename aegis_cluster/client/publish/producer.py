@@ -204,6 +204,7 @@ class Producer(LoopPostMixin):
         """Connect. Raises `Unavailable`. With a transactional id, the producer becomes its owner,
         and aborts the open transaction of the last owner. This raises `RequestTimeout` or
         `OutcomeUnknown`."""
+        await self._session.ready()
         deadline = self._deadline(None)
         if self._transactional is not None:
             await self._transactional.ready(deadline)

@@ -78,7 +78,7 @@ class ReadBuffer:
         self.fetcher: Fetcher | None = None
         """The fetcher; None before the start."""
         self.membership: Membership | None = None
-        self.gate = GenerationGate(session.cluster, self)
+        self.gate = GenerationGate(session, self)
         self.claims = config.delivery_mode is DeliveryMode.AT_MOST_ONCE
         """Whether messages are committed (claimed) before they are delivered."""
         self.coming: frozenset[TopicPartition] = frozenset()

@@ -546,6 +546,7 @@ class TopicConsumer:
     async def start(self) -> None:
         if self.buffer.fetcher is not None and not self.is_closed:
             return  # also while it joins the group, for calls from `on_assigned`
+        await self.session.ready()
         async with self._starting:
             if self.is_closed:
                 raise Misuse("This subscriber is closed; subscribe again.")

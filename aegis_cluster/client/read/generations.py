@@ -20,9 +20,9 @@ from aegis_cluster.errors import AegisError
 from aegis_cluster.ids import TopicPartition
 
 if TYPE_CHECKING:
-    from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.read.fetcher import Fetcher
     from aegis_cluster.client.read.membership import Membership
+    from aegis_cluster.client.session import Session
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.growth import Boundary
@@ -49,8 +49,8 @@ class GatedReader(Protocol):
 class GenerationGate:
     """Decides how far one subscriber may read in topics that have grown."""
 
-    def __init__(self, cluster: ClusterClient, buffer: GatedReader) -> None:
-        self._cluster = cluster
+    def __init__(self, session: Session, buffer: GatedReader) -> None:
+        self._session = session
         self._buffer = buffer
         self.is_finished: Callable[[str, Boundary], bool] = lambda _topic, _boundary: True
         """Whether the program has done its own work before a boundary, for one that has some."""
@@ -117,7 +117,7 @@ class GenerationGate:
         membership = self._buffer.membership
         if membership is None or not membership.positions.commits_itself:
             return None
-        now = self._cluster.now()
+        now = self._session.cluster.now()
         if now - self._delivered_at.setdefault(info.name, now) >= ACK_WAIT_S:
             return None
         in_use = membership.positions.in_use().items()
@@ -128,7 +128,7 @@ class GenerationGate:
         if membership is None:
             return
         self._tasks.once(info.name, partial(self._poll, membership.group, info, boundary))
-        now = self._cluster.now()
+        now = self._session.cluster.now()
         is_long = now - self._waiting_since.setdefault(info.name, now) >= WARN_AFTER_S
         if is_long and not self._buffer.reader().reads(unfinished):
             self._warning.warn(
@@ -148,8 +148,9 @@ class GenerationGate:
             and self._position_elsewhere(info, partition) < end
         }
         try:
-            deadline = self._cluster.now() + ASK_S
-            stored = await positions_of(self._cluster, group, logs, deadline) if logs else {}
+            cluster = self._session.cluster
+            deadline = cluster.now() + ASK_S
+            stored = await positions_of(cluster, group, logs, deadline) if logs else {}
         except AegisError:
             stored = {}  # the membership reports a coordinator that stays away
         self._committed |= {logs[p]: position.offset for p, position in stored.items()}

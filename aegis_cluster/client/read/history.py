@@ -29,6 +29,7 @@ from aegis_cluster.security.acl.model import Operation
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.read.typed import TypedDecoder
+    from aegis_cluster.client.session import Session
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import Record
 
@@ -39,11 +40,17 @@ class Messages(Generic[M]):
     """Stored messages. `await` it for a list, or use `async for`, which keeps only a few in memory
     at a time. Each use reads the messages again."""
 
-    def __init__(self, read: Callable[[], AsyncIterator[M]]) -> None:
+    def __init__(self, session: Session, read: Callable[[], AsyncIterator[M]]) -> None:
+        self._session = session
         self._read = read
 
     def __aiter__(self) -> AsyncIterator[M]:
-        return self._read()
+        return self._read() if self._session.open_on_use is None else self._open_and_read()
+
+    async def _open_and_read(self) -> AsyncIterator[M]:
+        await self._session.ready()
+        async for message in self._read():
+            yield message
 
     def __await__(self) -> Generator[Any, None, list[M]]:
         return self._all().__await__()

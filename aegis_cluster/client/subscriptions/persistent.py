@@ -326,6 +326,7 @@ class PersistentSubscription(Generic[ModelT]):
     # ---- consuming
 
     async def __aenter__(self) -> Self:
+        await self._session.ready()
         await self._start(self._session.deadline(None))
         self._outputs = self._session.reporter.outputs(self._subject)
         return self
