@@ -163,7 +163,6 @@ CORES = (
     "kafka/groups/p*.py",
     "kafka/security/sasl_mechanisms.py",
     "kafka/messages/*.py",
-    "kafka/records/single_batch.py",
     "stream/aggregates.py",
     "stream/common/columns.py",
     "stream/deployments/deployment.py",

@@ -21,13 +21,12 @@ from aegis_cluster.errors import PeerViolation
 from aegis_cluster.kafka import codec
 from aegis_cluster.kafka.gateway import Caller
 from aegis_cluster.kafka.messages.cluster import ApiVersionsRequest, ApiVersionsResponse
-from aegis_cluster.kafka.messages.records import FetchRequest, ProduceRequest, ProduceResponse
+from aegis_cluster.kafka.messages.records import FetchRequest, ProduceRequest
 from aegis_cluster.kafka.messages.security import (
     SaslAuthenticateRequest,
     SaslAuthenticateResponse,
     SaslHandshakeRequest,
 )
-from aegis_cluster.kafka.records import single_batch
 
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Peer
@@ -138,14 +137,14 @@ class KafkaConnection:
         call.response = [] if response is None else _framed(call, response)
         self.has_output = self._calls[0].response is not None
 
-    def take_output(self) -> list[Buffer]:
+    def take_output(self) -> bytes:
         """Return the bytes that are to be sent now. More calls may begin after this."""
         output: list[Buffer] = []
         while self._calls and (response := self._calls[0].response) is not None:
             output += response
             self._calls_bytes -= self._calls.popleft().size
         self.has_output = False
-        return output
+        return b"".join(output)
 
     def _may_overlap(self, call: KafkaCall) -> bool:
         calls = self._calls
@@ -202,8 +201,6 @@ class KafkaConnection:
                     f"This broker does not offer version {version} of {kind.__name__}."
                 )
             request = ApiVersionsRequest()
-        elif kind is ProduceRequest:
-            request = single_batch.decode(version, frame, at)
         elif kind is FetchRequest and self.peer.is_librdkafka:
             # The handler compares the raw bytes with the last fetch, and decodes only the changes.
             request = FetchRequest()
@@ -219,9 +216,6 @@ def _framed(call: KafkaCall, response: Response) -> list[Buffer]:
         token = response.auth_bytes
         return [] if response.error_code else [_SIZE.pack(len(token)) + token]
     version = call.caller.version
-    if isinstance(response, ProduceResponse) and (body := single_batch.encode(response, version)):
-        size = _RESPONSE_HEADER.size - _SIZE.size + len(body)
-        return [_RESPONSE_HEADER.pack(size, call.correlation) + body]
     if version not in response.api.versions:
         version = 0  # a client that is too new reads the versions in the oldest encoding
     out = codec.Output()

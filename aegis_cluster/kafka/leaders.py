@@ -73,8 +73,6 @@ class LeaderCache:
         self._known: dict[LogId, LeaderAndTerm] = {}
         """The latest term that any shard has named."""
         self._sweeps = 0  # how often the metadata had purged deleted topics at the last check
-        self._routes: dict[tuple[str, int], Route] = {}
-        """The routes that were used since the last news of any leader."""
         self._doubted: set[str] = set()
         """Topics to look at before their next request. They stay in the cluster's metadata, where
         absence means that there is no such topic."""
@@ -152,24 +150,10 @@ class LeaderCache:
                 return [error] * len(partitions)
         return [self._route(*partition) for partition in partitions]
 
-    def open_routes(self, partitions: Sequence[tuple[str, int]], peer: Peer) -> list[Route] | None:
-        """Return the routes, if all of them are known and this client's links are ready."""
-        topics = self._cluster.metadata.topics
-        routes = []
-        for partition in partitions:
-            route = self._routes.get(partition)
-            if route is None or route.topic is not topics.get(partition[0]):
-                return None
-            if not self.link_of(route.endpoint, peer).is_ready:
-                return None
-            routes.append(route)
-        return routes
-
     def invalidate(self, route: Route, error: AegisError) -> None:
         """Look again before the next request, if a refusal may mean that our knowledge is old."""
         if isinstance(error, NotLeader | Unavailable):
             self._doubted.add(route.topic.name)
-            self._routes.clear()
 
     def is_elsewhere(self, route: Route) -> bool:
         """Whether another broker is known to serve a partition."""
@@ -214,10 +198,7 @@ class LeaderCache:
         node = metadata.nodes.get(lead.node if lead is not None and stands_in else local_node)
         if node is None:
             return NotLeader(f"The leader of {topic}/{partition} is not known.")
-        route = Route(metadata.routes.data(node, node.shard_of(log)), log, info)
-        if topic not in self._doubted:
-            self._routes[topic, partition] = route
-        return route
+        return Route(metadata.routes.data(node, node.shard_of(log)), log, info)
 
     async def _ask_nearest(
         self, names: Sequence[str] | None
@@ -322,7 +303,6 @@ class LeaderCache:
                         term, NodeId(leader)
                     )
         self._gateway.brokers.note_up({lead.node for lead in leads.values()})
-        self._routes.clear()
         self._forget_deleted()
         return leads
 

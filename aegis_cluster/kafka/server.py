@@ -23,7 +23,6 @@ from aegis_cluster.kafka.memory_pool import MemoryPool
 from aegis_cluster.kafka.messages import groups, share
 from aegis_cluster.kafka.messages.records import FetchRequest, ProduceRequest
 from aegis_cluster.kafka.records.produce import ProduceWriter
-from aegis_cluster.kafka.response_writer import ResponseWriter
 from aegis_cluster.kafka.security.access import GatewayAcls
 from aegis_cluster.kafka.security.throttling import End, GatewayThrottle, ThrottledCalls
 from aegis_cluster.wire.descriptions import FIRST_LISTENER
@@ -146,11 +145,12 @@ class Client(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self.read_at_most(self._server.read_bytes)
-        self._response_writer = ResponseWriter(self._transport)
         host: str = (transport.get_extra_info("peername") or ("",))[0]
         self._peer.host = host.removeprefix("::ffff:")  # how a socket for IPv6 shows IPv4
         self._peer.hang_up = self.drop
         handle = transport.get_extra_info("socket")
+        if handle is not None and transport.get_extra_info("sslcontext") is None:
+            self._transport.set_write_buffer_limits(0)  # so the pool learns when all is sent
         self._peer.has_left = partial(system.has_ended, transport, handle)
         self._timer = self._loop.call_later(GREETING_S, self._check_silence)
         self._server.clients.add(self)
@@ -189,7 +189,7 @@ class Client(asyncio.Protocol):
         vars(self._transport)["max_size"] = size  # asyncio has no call for this
 
     def count_held(self) -> None:
-        unsent = self._response_writer.waiting + self._transport.get_write_buffer_size()
+        unsent = self._transport.get_write_buffer_size()
         self._hold(self._connection.unread + unsent, unsent)
 
     def _hold(self, held: int, unsent: int) -> None:
@@ -206,7 +206,6 @@ class Client(asyncio.Protocol):
         self._hold(0, 0)
 
     def go_on(self) -> None:
-        self._response_writer.flush()
         self._advance()
 
     def _advance(self) -> None:
@@ -218,7 +217,9 @@ class Client(asyncio.Protocol):
         try:
             while not self._is_dropped:
                 if connection.has_output:
-                    self._response_writer.send(connection.take_output())
+                    output = connection.take_output()
+                    if output and not self._transport.is_closing():
+                        self._transport.write(output)
                     self._active_at = self._loop.time()
                     self._unsent_before = 0
                 if self._may_write and (call := connection.next_call()) is not None:

@@ -55,11 +55,11 @@ NAMES = sorted(
         if on in sys.modules and name != "name"
     }
     | {f"module {name}" for (name,) in asked_for("_optional")}
-    | {"module ctypes", "/proc", "sendmsg"}
+    | {"module ctypes", "/proc"}
 )
 ONLY_NODES_NEED = {
     "module fcntl", "os.O_DIRECTORY", "os.WNOHANG", "os.getpgid", "os.killpg", "os.pread",
-    "os.pwrite", "os.writev", "select.poll",
+    "os.pwrite", "select.poll",
 }  # fmt: skip
 
 
@@ -71,8 +71,6 @@ def take_away(name, patch):
         patch.setattr(optional, "msvcrt", SimpleNamespace(locking=imitations.locking, LK_NBLCK=2))
     elif name == "/proc":
         patch.setattr(optional, "kernel_text", lambda _: "")
-    elif name == "sendmsg":
-        patch.setattr(socket.socket, "sendmsg", property(imitations.missing), raising=False)
     else:
         module, _, attribute = name.partition(".")
         patch.delattr(sys.modules[module], attribute, raising=False)
@@ -137,8 +135,8 @@ def use_what_nodes_need(path, near, far):
     finally:
         os.kill(child, signal.SIGTERM)
         os.waitpid(child, 0)
-    assert system.write_parts(near.fileno(), [b"a", b"b"]) == 2
     poll, unit_ms = system.new_large_poll()
+    near.sendall(b"ab")
     poll.register(far, system.READABLE)
     assert poll.poll(WAIT_MAX_S * 1_000 / unit_ms) == [(far.fileno(), system.READABLE)]
     system.new_poll()

@@ -48,7 +48,7 @@ def calls(connection):
 
 
 def bodies(connection) -> list[bytes]:
-    data, found = b"".join(connection.take_output()), []
+    data, found = connection.take_output(), []
     while data:
         end = 4 + int.from_bytes(data[:4], "big")
         found.append(data[4:end])

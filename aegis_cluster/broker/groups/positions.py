@@ -8,7 +8,6 @@ longer than reading them, and a snapshot only costs what has changed since the l
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -41,11 +40,6 @@ class CommittedOffset(NamedTuple):
         NO_OFFSET_METADATA  # the leader epoch and metadata that a Kafka client commits
     )
 
-
-committed: Final[
-    Callable[[tuple[RecordOffset, LogId, int, str, int, OffsetMetadata]], CommittedOffset]
-] = partial(tuple.__new__, CommittedOffset)
-"""The shortcut for `CommittedOffset._make`, which would run Python code for each of a million."""
 
 Rows = dict[TopicPartition, CommittedOffset]
 
@@ -119,8 +113,8 @@ def unpack(packed: bytes) -> Rows:
     topics, sessions, flat, *later = msgpack.unpackb(packed)
     fields: Any = zip(*[iter(flat)] * FIELDS, strict=True)
     rows = {
-        shared_partition(topics[topic], partition): committed(
-            (offset, log, time_ms, sessions[session], number, NO_OFFSET_METADATA)
+        shared_partition(topics[topic], partition): CommittedOffset(
+            offset, log, time_ms, sessions[session], number
         )
         for topic, partition, offset, log, time_ms, session, number in fields
     }

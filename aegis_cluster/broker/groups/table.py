@@ -40,7 +40,7 @@ from aegis_cluster.broker.groups.commands import (
     member_to_fields,
 )
 from aegis_cluster.broker.groups.hosted import NONE_HOSTED, HostedMembers
-from aegis_cluster.broker.groups.positions import CommittedOffset, Positions, committed
+from aegis_cluster.broker.groups.positions import CommittedOffset, Positions
 from aegis_cluster.errors import invariant
 from aegis_cluster.ids import LogId, ProducerId, TopicPartition
 from aegis_cluster.limits import KIB
@@ -244,8 +244,8 @@ class GroupTable:
             before = rows.get(row.topic_partition)
             if before is not None and _is_late(before, command):
                 continue
-            rows[row.topic_partition] = committed(
-                (row.offset, row.log, time_ms, session, number, note)
+            rows[row.topic_partition] = CommittedOffset(
+                row.offset, row.log, time_ms, session, number, note
             )
         if not session or command.notes:
             self._drop_pending(command.group, {row.topic_partition for row in command.positions})

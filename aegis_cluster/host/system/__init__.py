@@ -65,7 +65,6 @@ from aegis_cluster.host.system.processes import (
     start_ticks,
 )
 from aegis_cluster.host.system.sockets import (
-    PARTS_PER_WRITE,
     READABLE,
     WRITABLE,
     TcpCounts,
@@ -80,7 +79,6 @@ from aegis_cluster.host.system.sockets import (
     probe_connection,
     tcp_counts,
     watch,
-    write_parts,
 )
 from aegis_cluster.host.system.users import (
     effective_user,
@@ -95,7 +93,6 @@ from aegis_cluster.host.system.users import (
 
 __all__ = [
     "CAN_FORK",
-    "PARTS_PER_WRITE",
     "READABLE",
     "SIGKILL",
     "SIGQUIT",
@@ -168,5 +165,4 @@ __all__ = [
     "user_name",
     "watch",
     "write_at",
-    "write_parts",
 ]

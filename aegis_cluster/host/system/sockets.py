@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import select
 import socket
 import struct
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -18,13 +17,9 @@ if TYPE_CHECKING:
 
     from aegis_cluster.host.socket_watcher import SocketWatcher
 
-    Buffer = bytes | bytearray | memoryview
-
 
 READABLE: Final[int] = getattr(select, "POLLIN", 1)
 WRITABLE: Final[int] = getattr(select, "POLLOUT", 4)
-PARTS_PER_WRITE: Final = 1_000
-"""The kernel takes at most 1,024 buffers at once."""
 _TCP_INFO: Final = struct.Struct("=52xI72xQ")
 """`tcpi_last_data_recv` and, since Linux 4.1, `tcpi_bytes_received` (linux/tcp.h)."""
 _TCP_CONNECTION_INFO: Final = struct.Struct("=88xQ16x")
@@ -108,12 +103,6 @@ def limit_unsent(handle: socket.socket, size: int) -> None:
             handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size)
         else:
             handle.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, size)
-
-
-def write_parts(descriptor: int, parts: Sequence[Buffer]) -> int:
-    """Send parts one after the other, in one call. Returns the number of bytes that were taken."""
-    written: int = optional.required_for_nodes(os, "writev")(descriptor, parts)
-    return written
 
 
 class TcpCounts(NamedTuple):

@@ -149,7 +149,7 @@ class ProduceWriter:
         """Whether a partition has not known a producer of this connection."""
         self._checked_bytes = 0
         self._waiting: deque[Write] = deque()
-        """Writes that wait for a route, a link, rules or their check, and all after them."""
+        """The writes that are not sent yet, in their order."""
 
     def write(self, version: int, request: ProduceRequest, done: Done) -> None:
         """Begin a write.
@@ -161,21 +161,10 @@ class ProduceWriter:
             for item in write.items:
                 _refuse(item, *refusal)
             _finish(write)
-        elif self._waiting or not self._send_at_once(write):  # it must not overtake others
+        else:
             self._waiting.append(write)
             if len(self._waiting) == 1:
                 self._gateway.tasks.start(self._send_waiting())
-
-    def _send_at_once(self, write: Write) -> bool:
-        """The shortcut for `_send_waiting`, if there is nothing to wait for. Returns whether it has
-        sent the write."""
-        if not self._acl_rules.copy.is_known or not self._rules.are_current(write.partitions):
-            return False
-        routes = self._leaders.open_routes(write.partitions, self._peer)
-        if not routes or not self._check(write, routes):
-            return False
-        self._send(write)
-        return True
 
     async def _send_waiting(self) -> None:
         while self._waiting:

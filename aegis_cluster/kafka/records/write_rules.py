@@ -42,7 +42,7 @@ class TopicRules:
         self._rules: dict[str, WriteRules] = {}
         self.refusals = RepeatedWarning(logging.getLogger(__name__))
 
-    def are_current(self, partitions: Sequence[tuple[str, int]]) -> bool:
+    def _are_current(self, partitions: Sequence[tuple[str, int]]) -> bool:
         """Whether `renew` has nothing to do for the topics of these partitions."""
         is_new = self._index == self._metadata.index
         return is_new and all(topic in self._rules for topic, _ in partitions)
@@ -50,7 +50,7 @@ class TopicRules:
     async def renew(self, partitions: Sequence[tuple[str, int]]) -> None:
         """Ask for the settings of these topics. If no node answers, the last known ones count."""
         names = sorted(filter(is_topic_name, {topic for topic, _ in partitions}))
-        if not names or self.are_current(partitions):
+        if not names or self._are_current(partitions):
             return
         self._gateway.tasks.once(self, self._watch)
         with contextlib.suppress(AegisError):

@@ -7,11 +7,9 @@ from hypothesis import strategies as st
 
 from aegis_cluster.broker.groups.commands import (
     CommitOffsets,
-    OffsetMetadata,
     OffsetToCommit,
-    shared_partition,
 )
-from aegis_cluster.broker.groups.positions import CommittedOffset, committed, pack, unpack
+from aegis_cluster.broker.groups.positions import pack, unpack
 from aegis_cluster.broker.groups.table import GroupTable
 from aegis_cluster.ids import LogId, RecordOffset, TopicPartition
 
@@ -67,9 +65,3 @@ def test_a_snapshot_holds_the_positions_at_its_capture() -> None:
         copy.add(chunk)
     assert [position.offset for position in copy.positions("g").values()] == [1]
     assert [position.offset for position in restarted(table).positions("g").values()] == [2]
-
-
-def test_the_shortcuts_make_what_the_classes_make() -> None:
-    fields = (5, 7, 1_000, "session", 2, OffsetMetadata(3, "text"))
-    assert repr(committed(fields)) == repr(CommittedOffset(*fields))
-    assert repr(shared_partition("orders", 2)) == repr(TopicPartition("orders", 2))

@@ -40,12 +40,10 @@ async def route_anew(world):
 
 
 async def compare(world, engine, gateway, change, way):
-    leaders, names, peer = gateway.state(LeaderCache), gateway.state(TopicNames), Peer()
+    leaders, names = gateway.state(LeaderCache), gateway.state(TopicNames)
     await leaders.refresh(["t"])
     await names.renew()
     (old,) = await leaders.routes(PARTITIONS)
-    await leaders.link(old.endpoint, peer)
-    assert leaders.open_routes(PARTITIONS, peer) == [old]
 
     if change == "topic":
         await engine.delete_topic("t")
@@ -63,7 +61,6 @@ async def compare(world, engine, gateway, change, way):
         await gateway.cluster.refresh(["t"], gateway.cluster.deadline_in(5))
     else:
         leaders.invalidate(old, way("It does not lead."))
-    assert leaders.open_routes(PARTITIONS, peer) in (None, [new])
     (route,) = await leaders.routes(PARTITIONS)
     assert route.log == new.log
     assert route == new or way == "metadata"  # which tells nothing of leaders

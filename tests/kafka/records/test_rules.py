@@ -32,27 +32,6 @@ def at(wire, time_ms):
     return answer.error_code, answer.timestamp, answer.offset
 
 
-def test_a_write_without_a_task_is_answered_as_one_that_has_waited(wire, monkeypatch):
-    def answers(topic):
-        wire.ask(create(topic))
-        numbered = {"producer_id": 7, "producer_epoch": 0}
-        batches = [batch(b"1"), batch(b"2", b"3"), b"no batch", batch(b"4")[:-1] + b"?"]
-        batches += [batch(b"5", base_sequence=number, **numbered) for number in (0, 0, 5, 1)]
-        rows = [produced(wire.ask(produce(topic, records))) for records in batches]
-        return [(row.error_code, row.base_offset, row.log_start_offset) for row in rows]
-
-    def noted(writer, write):
-        at_once.append(shortcut(writer, write))
-        return at_once[-1]
-
-    at_once, shortcut = [], writes.ProduceWriter._send_at_once
-    monkeypatch.setattr(writes.ProduceWriter, "_send_at_once", noted)
-    quick = answers("quick")
-    assert at_once.count(True) >= 4  # the first ones wait, and so do those after a refusal
-    monkeypatch.setattr(writes.ProduceWriter, "_send_at_once", lambda *_: False)
-    assert answers("waiting") == quick
-
-
 def test_a_changed_setting_reaches_a_producer_that_asks_for_no_metadata(broker, wire):
     wire.ask(create("t"))
     assert code_of(wire, batch(b"1")) == 0
