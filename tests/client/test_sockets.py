@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import platform
+import subprocess
+import sys
 import time
 from contextlib import asynccontextmanager, contextmanager
 from itertools import pairwise
@@ -12,11 +16,13 @@ import pytest
 import zmq
 
 from aegis_cluster.client.connection.socket import ClientSocket
+from aegis_cluster.host import system
 from aegis_cluster.network.link_limits import MESSAGES_PER_TURN
 from aegis_cluster.network.link_socket import CONNECTED, LOST
 from aegis_cluster.security.handshakes import Handshakes
 from tests.client.fake_node import run_on_sockets, until
 from tests.ports import free_endpoints
+from tests.tiers import does_not_apply
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -185,3 +191,41 @@ def test_a_connection_that_nobody_reads_refuses_messages_and_loses_none(monkeypa
                 assert [int(message[0]) for message in got] == list(range(count))
 
     run_on_sockets(test())
+
+
+def test_the_allocator_is_prepared_only_after_a_large_reply(monkeypatch) -> None:
+    calls = []
+    monkeypatch.setattr(system, "expect_large_buffers", lambda: calls.append(1))
+
+    async def test() -> None:
+        with node() as router:
+            async with client(router) as found:
+                router.send(b"small", b"reply")
+                await until(lambda: found.messages)
+                assert not calls
+                router.send(b"large", bytes(MIB))
+                await until(lambda: calls)
+
+    run_on_sockets(test())
+
+
+REUSING = """
+import resource
+from aegis_cluster.host import system
+
+system.expect_large_buffers()
+for _ in range(3):
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    replies = [b"x" * 4_000_000 for _ in range(4)]
+    del replies
+print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+"""
+
+
+@pytest.mark.slow
+def test_the_memory_of_large_replies_is_used_again() -> None:
+    if platform.libc_ver()[0] != "glibc":
+        does_not_apply("other allocators have other rules")
+    environment = {name: text for name, text in os.environ.items() if "MALLOC_" not in name}
+    page_faults = subprocess.check_output([sys.executable, "-c", REUSING], env=environment)
+    assert int(page_faults) < 100  # of 4,000 pages

@@ -88,6 +88,9 @@ class ClientSocket(LinkSocket):
             frames = [] if self.socket.closed else receive_frames(self.socket)
             if not frames:
                 return
+            if len(frames[-1]) >= self._copied_bytes:
+                # Otherwise the kernel has to map and clear the pages of each large reply anew.
+                system.expect_large_buffers()
             self._on_message(parts_of(frames, self._copied_bytes))
             if self.socket.closed or not has_input(self.socket):
                 return

@@ -27,6 +27,7 @@ from aegis_cluster.host.system.files import (
 )
 from aegis_cluster.host.system.machine import (
     boot_id,
+    expect_large_buffers,
     is_clock_synchronised,
     keep_freed_memory,
     monotonic,
@@ -108,6 +109,7 @@ __all__ = [
     "effective_user",
     "end_now",
     "exit_code",
+    "expect_large_buffers",
     "forget_cached",
     "give_entry",
     "give_to",

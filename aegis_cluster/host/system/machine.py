@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from functools import cache
 from typing import Final
 
 from aegis_cluster.host.system import optional
@@ -14,6 +15,7 @@ _TIMEX_BYTES: Final = 512
 _TIME_ERROR: Final = 5
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
+_LARGE_BLOCK_BYTES: Final = 16 * 1024 * 1024
 _MONOTONIC: Final[int | None] = getattr(
     time, "CLOCK_UPTIME_RAW", getattr(time, "CLOCK_MONOTONIC", None)
 )
@@ -64,6 +66,20 @@ def is_clock_synchronised() -> bool:
 
     state: int = ask(ctypes.create_string_buffer(_TIMEX_BYTES))
     return 0 <= state < _TIME_ERROR
+
+
+@cache
+def expect_large_buffers() -> None:
+    """Let glibc keep up to 32 MB of freed memory, unless the program has chosen other thresholds.
+
+    It keeps twice the size of the largest block that was freed so far; see mallopt(3).
+    """
+    allocate, free = optional.c_function("malloc"), optional.c_function("free")
+    if sys.platform == "linux" and allocate is not None and free is not None:
+        from ctypes import c_size_t, c_void_p
+
+        allocate.restype = c_void_p
+        free(c_void_p(allocate(c_size_t(_LARGE_BLOCK_BYTES))))
 
 
 def keep_freed_memory(mmap_threshold: int, trim_threshold: int) -> None:
