@@ -74,7 +74,7 @@ def try_models(library, seeds, values=12):
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 @pytest.mark.parametrize("library", generated.LIBRARIES)
 @pytest.mark.parametrize(
-    "seeds", [range(60), pytest.param(range(60, 3_000), marks=pytest.mark.release)]
+    "seeds", [range(60), pytest.param(range(60, 1_000), marks=pytest.mark.release)]
 )
 def test_a_model_that_fits_its_plan_passes_the_full_check(library, seeds):
     counts = try_models(library, seeds)

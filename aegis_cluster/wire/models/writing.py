@@ -79,6 +79,7 @@ def _refuse_replaced_by_pydantic(model: Any, data: bytes, name: str) -> None:
     if b"NaN" in data or b"Infinity" in data:
         json.loads(
             data,
+            parse_int=str,  # Python refuses to read very long ones
             parse_constant=lambda _: _raise_non_finite(
                 next(_paths(model, name, _is_non_finite), name)
             ),
@@ -159,5 +160,5 @@ def step_to(key: Any) -> str:
 def shown(value: Any) -> str:
     try:
         return repr(value)
-    except ValueError:  # Python does not print integers of thousands of digits
-        return f"<a very long {type(value).__name__}>"
+    except Exception:  # noqa: BLE001 - an integer of thousands of digits, or a deleted field
+        return f"<{type(value).__name__} that cannot be printed>"
