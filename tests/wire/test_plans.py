@@ -4,7 +4,7 @@ bytes and headers."""
 import random
 from collections import Counter
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime
 from decimal import Decimal
 from typing import Annotated, Any, Literal
@@ -47,6 +47,19 @@ def outcome(function, value):
         return type(error)
 
 
+def compared(model, seed=None):
+    """Encode a model as a payload and as state, in both ways. Returns what became of it."""
+    quick = [outcome(encode, model) for encode in (encode_payload, named.encode_named)]
+    with without_plans():
+        full = [outcome(encode, model) for encode in (encode_payload, named.encode_named)]
+    assert quick == full, seed
+    if (planned := codec.planned_json(model)) is None:
+        return "checked" if type(full[0]) is tuple else "refused"
+    assert planned == full[0], seed
+    assert not checking._differences(model, Model(type(model)).decode(*planned)), seed
+    return "planned"
+
+
 def try_models(library, seeds, values=12):
     counts = Counter()
     for seed in seeds:
@@ -56,17 +69,7 @@ def try_models(library, seeds, values=12):
             declared = generated.some_model(rng, library)
             models = [declared.make() for _ in range(values)]
         for model in models:
-            quick = [outcome(encode, model) for encode in (encode_payload, named.encode_named)]
-            with without_plans():
-                full = [outcome(encode, model) for encode in (encode_payload, named.encode_named)]
-            assert quick == full, seed
-            if (planned := codec.planned_json(model)) is not None:
-                assert planned == full[0], seed
-                again = Model(type(model)).decode(*planned)
-                assert not checking._differences(model, again), seed
-            counts[
-                "planned" if planned else "checked" if type(full[0]) is tuple else "refused"
-            ] += 1
+            counts[compared(model, seed)] += 1
     return counts
 
 
@@ -96,6 +99,48 @@ def test_a_value_that_has_a_shape_gets_the_headers_of_the_full_check():
         for value, quick in zip(values, planned, strict=True):
             assert quick is None or quick == encode_payload(value), value
     assert 300 < planned.count(None) < 3_000
+
+
+def changed(model, **fields):
+    vars(model).update(fields)
+    return model
+
+
+def of_pydantic(kind, value, **config):
+    holder = pydantic.create_model("Holder", it=(kind, ...), __config__=config)
+    return holder.model_construct(it=value)
+
+
+@dataclass
+class Doubling:
+    it: int = property(lambda self: self._it, lambda self, it: setattr(self, "_it", 2 * it))
+
+
+class Extras(pydantic.BaseModel, extra="allow"):
+    pass
+
+
+class Clashing(pydantic.BaseModel):
+    first: int = pydantic.Field(alias="second")
+    second: int
+
+
+@pytest.mark.parametrize(
+    "model",
+    [
+        Doubling(1),
+        Extras(total=Decimal(1)),
+        changed(Clashing(second=1), first=2),
+        of_pydantic(str, " padded ", str_strip_whitespace=True),
+        of_pydantic(Annotated[str, pydantic.Field(pattern="^a")], "b"),
+        make_dataclass("Holder", [("it", Annotated[int, msgspec.Meta(gt=0)])])(0),
+        make_dataclass("Holder", [("it", tuple[int, int])])((1, 2, 3)),
+        make_dataclass("Holder", [("it", generated.Open)])(generated.Open("other")),
+    ],
+    ids=repr,
+)
+def test_what_a_class_may_change_or_refuse_gets_the_full_check(model):
+    assert compared(model) != "planned"
 
 
 class Address(pydantic.BaseModel, alias_generator=str.upper, populate_by_name=True):
