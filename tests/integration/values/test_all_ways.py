@@ -81,9 +81,8 @@ def test_a_value_stays_what_it_is(failures_of, way_in, seed):
 
 
 def test_a_rounded_decimal_is_found(failures_of):
-    rounding = types.TYPES["decimal"]._replace(from_text=lambda text: Decimal(float(text)))
     assert_found(
-        lambda patch: patch.setitem(types.TYPES, "decimal", rounding),
+        lambda patch: patch.setattr(types, "Decimal", lambda text: Decimal(float(text))),
         lambda: {"stored bytes", "processor", "events"} <= failures_of("dict", 0, {}).keys(),
     )
 
