@@ -45,7 +45,7 @@ def examine(endpoint: str) -> Server:
         return Server("HTTP clients")
     if _answer(endpoint, _tls_hello()).startswith((b"\x15\x03", b"\x16\x03")):
         return Server("TLS clients, such as those of Kafka or HTTPS")
-    return Server()
+    return Server("another protocol" if answer else None)  # its greeting may have been late
 
 
 def _answer(endpoint: str, question: bytes, wait_s: float = _ANSWER_S, size: int = 8) -> bytes:

@@ -13,6 +13,7 @@ import pytest
 import zmq
 
 from aegis_cluster.client.connection.link import Link, NotAccepted, WrongPort
+from aegis_cluster.network.other_protocols import examine
 from aegis_cluster.network.zeromq import new_context
 from aegis_cluster.security.handshakes import FAILED_NO_DETAIL, FAILED_PROTOCOL, Handshakes
 from aegis_cluster.security.keys import LinkKeys, new_pair
@@ -75,6 +76,16 @@ def connect(endpoint, keys):
 def test_another_protocol_is_named(handler, name, keys):
     with serving(handler) as endpoint, pytest.raises(WrongPort, match=f"listener for {name}"):
         connect(endpoint, keys)
+
+
+def test_a_greeting_that_comes_late_is_not_taken_for_silence():
+    class SpeaksLate(SpeaksFirst):
+        def handle(self):
+            if self.request.recv(100):
+                super().handle()
+
+    with serving(SpeaksLate) as endpoint:
+        assert examine(endpoint).other_protocol == "another protocol"
 
 
 @pytest.mark.slow
