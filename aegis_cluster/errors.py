@@ -23,7 +23,8 @@ class AegisError(Exception):
 
     retriable: ClassVar[bool] = False
     crash: BaseException | None = None
-    """The unforeseen exception for which this error stands, whose traceback belongs in the log."""
+    """The unforeseen exception for which this error stands, whose traceback belongs in the log. It
+    is for this package."""
 
     def __init__(self, message: str, **details: Any) -> None:
         super().__init__(message)

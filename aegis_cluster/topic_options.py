@@ -230,7 +230,7 @@ class TopicConfig(Options):
     )
 
     def settings(self, defaults: StreamingConfig | None = None) -> TopicSettings:
-        """The options as numbers, in bytes and milliseconds."""
+        """The options as numbers, in bytes and milliseconds. It is for this package."""
         from aegis_cluster.config import StreamingConfig
         from aegis_cluster.wire.descriptions import EVENT_STORE, TopicSettings
 
@@ -243,11 +243,11 @@ class TopicConfig(Options):
         self._check_local_limits(settings)
         return settings
 
-    def check_change(self, name: str, before: TopicSettings) -> None:
+    def _check_change(self, name: str, before: TopicSettings) -> None:
         """Raise `ConfigError` if a local limit would not do what it says in this topic."""
         from aegis_cluster.wire.descriptions import settings_with
 
-        after = settings_with(before, self.changed_settings())
+        after = settings_with(before, self._changed_settings())
         if after.is_tiered and before.was_tiered and not (before.is_tiered or self.remote_storage):
             raise ConfigError(
                 f"Remote storage was turned off for topic {name!r}, and a local retention needs it."
@@ -269,7 +269,7 @@ class TopicConfig(Options):
                     key=f"local_{name}",
                 )
 
-    def changed_settings(self) -> dict[str, Any]:
+    def _changed_settings(self) -> dict[str, Any]:
         """The options that are not None, as fields of `TopicSettings`, to alter a topic.
 
         Raises `ConfigError` for a kind, which cannot be changed.

@@ -37,8 +37,8 @@ class FoundParts:
             if isinstance(part, Setup):
                 work = run_function(part.function, engine)
                 await self.add_results(_name_of(part.function), work, engine)
-            elif hasattr(part, "planners"):
-                self.planners += part.planners()
+            elif hasattr(part, "_planners"):
+                self.planners += part._planners()  # noqa: SLF001
             elif is_runnable(part) and not isinstance(part, BackgroundPart):
                 work = run_function(part, engine)
                 await self.add_results(_name_of(part), work, engine, declares_parts=False)

@@ -65,8 +65,8 @@ class ServiceGroup:
         if isinstance(given, Setup):  # nobody waits for its error, so it is supervised
             given = given.function
         if isinstance(given, BackgroundPart):
-            given.meet(self._parts.values())
-            service = given.as_service()
+            given._meet(self._parts.values())  # noqa: SLF001
+            service = given._as_service()  # noqa: SLF001
         else:
             service = Function(given, partial(self._adopt, restarts=restarts))
         supervisor = Supervisor(self._engine, service, restarts=restarts)

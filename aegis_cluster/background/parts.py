@@ -91,10 +91,10 @@ def checked_runnables(parts: Iterable[object]) -> list[Runnable]:
                 " objects need aegis_cluster.sync.Background."
             )
     for kind in dict.fromkeys(type(given) for given in listed if isinstance(given, BackgroundPart)):
-        kind.check_together([given for given in listed if isinstance(given, kind)])
+        kind._check_together([given for given in listed if isinstance(given, kind)])  # noqa: SLF001
     for given in listed:
         if isinstance(given, BackgroundPart):
-            given.meet(listed)
+            given._meet(listed)  # noqa: SLF001
     return listed
 
 
@@ -142,6 +142,6 @@ class Function(Service):
         if any(isinstance(given, BackgroundPart | Setup) for given in flatten_runnables([result])):
             await self._adopt(checked_runnables([result]))
 
-    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         """Whether it waits for no request, as it does before it subscribes."""
         return not (self._requests.count or self._engine.session.is_writing())

@@ -83,10 +83,10 @@ class Supervisor(BackgroundActivity):
             reason = f"{self.label}: {reason}"
         return Health.of(reason)
 
-    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         if self._is_starting:
             return bool(self.failure.reason)
-        return await self.service.is_idle(ends)
+        return await self.service._is_idle(ends)  # noqa: SLF001
 
     async def _supervise(self) -> None:
         CURRENT_FUNCTION_NAME.set("")  # a function may have returned this part

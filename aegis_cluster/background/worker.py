@@ -85,18 +85,18 @@ class Worker(BackgroundPart, Generic[ModelT]):
             jobs = await block.enter_async_context(self._queue(engine))
             await jobs.run(handler, **self._of_run)
 
-    def as_service(self) -> Service:
+    def _as_service(self) -> Service:
         """Return the object by which a `Background` runs this worker."""
         name = f"Worker {self.name} of {self.topic}"
         return _WorkerService(name, self._queue, self._prepare, RunConfig(**self._of_run))
 
-    def meet(self, others: Iterable[object]) -> None:
-        """Learn of the parts that run in the same block. It is for this package."""
+    def _meet(self, others: Iterable[object]) -> None:
+        """Learn of the parts that run in the same block."""
         workers = (it for it in others if isinstance(it, Worker) and it.topic == self.topic)
         beside = self._identity.beside | {it.name for it in workers if it.name != self.name}
         self._identity = self._identity._replace(beside=beside)
 
-    def planners(self) -> list[Planner]:
+    def _planners(self) -> list[Planner]:
         """Return the object by which `aegis plan` checks the queue."""
         from aegis_cluster.client.subscriptions.planning import QueuePlanner
 
@@ -127,7 +127,7 @@ class Worker(BackgroundPart, Generic[ModelT]):
     def _queue(self, engine: StreamingEngine) -> PersistentSubscription[ModelT]:
         queue: PersistentSubscription[ModelT]
         queue = engine.persistent_subscription(self.topic, self.name, **self._of_queue)
-        queue.name_handler(self._identity)
+        queue._name_handler(self._identity)  # noqa: SLF001
         return queue
 
 

@@ -173,7 +173,7 @@ class CDCEngine(ScopedTask):
     def _planner(self) -> ConnectorPlanner:
         return ConnectorPlanner(self._source, self._tables)
 
-    def planners(self) -> Sequence[Planner]:
+    def _planners(self) -> Sequence[Planner]:
         """Return what `aegis plan` asks about the connector; nothing if this engine only reads."""
         return [self._planner] if self._captures else []
 
@@ -320,10 +320,16 @@ class CDCEngine(ScopedTask):
         if self._verify is not None:
 
             async def verify() -> VerifyReport:
-                mirrors = [mirror for mirror in self._mirrors if mirror.is_entered]
+                mirrors = [mirror for mirror in self._mirrors if mirror._is_entered]  # noqa: SLF001
                 return await self.verify(config=self._verify, mirrors=mirrors)
 
-            yield verify_regularly(self._engine, self.feed, connector, verify, self._verify.every_s)
+            yield verify_regularly(
+                self._engine,
+                self.feed,
+                connector,
+                verify,
+                self._verify._every_s,  # noqa: SLF001
+            )
 
     def progress(self) -> SnapshotProgress | None:
         """Return the progress of the snapshot that this process's connector makes, or None."""
@@ -466,7 +472,7 @@ class CDCEngine(ScopedTask):
             problem += f" {state.error}"
         return Health.of(self._failure.reason or problem, connector.helpers.reason)
 
-    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         assert self._connector is not None
         state = self._connector.state
         if state.role != "running":

@@ -46,7 +46,8 @@ class ChangeSource(NamedTuple):
 
     @property
     def full_name(self) -> str:
-        """The table's name with its schema: `public.users`; without one: `users`."""
+        """The table's name with its schema: `public.users`; without one: `users`. It is for this
+        package."""
         return f"{self.schema}.{self.table}" if self.schema else self.table
 
 

@@ -77,12 +77,12 @@ class OutboxConfig:
         object.__setattr__(self, "headers", copy_value(self.headers))
 
     def is_of(self, change: ChangeEvent) -> bool:
-        """Whether a change belongs to the outbox's table."""
+        """Whether a change belongs to the outbox's table. It is for this package."""
         return self.table in (change.source.table, change.source.full_name)
 
     def message(self, change: ChangeEvent) -> tuple[str, Message] | None:
         """Return the topic and message for a change, or None if it is not an insert to publish.
-        Raises `CorruptRecord` if a column is missing."""
+        Raises `CorruptRecord` if a column is missing. It is for this package."""
         if not isinstance(change, Insert) or (change.is_snapshot and not self.snapshot):
             return None
         if not self.is_of(change):

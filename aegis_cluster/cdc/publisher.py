@@ -98,7 +98,7 @@ class FeedPublisher(FeedFollower):
             "outbox" if self._changes_keys else "debezium", feed, self._name
         )
 
-    def planners(self) -> Sequence[Planner]:
+    def _planners(self) -> Sequence[Planner]:
         """Return what `aegis plan` asks about this publisher."""
         return [self._planner]
 
@@ -202,7 +202,7 @@ class FeedPublisher(FeedFollower):
             raise
         self.published += sum(sent)
 
-    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         if self._stands_by:
             return await self._has_members()
         if (reader := self._reader) is None or not await is_caught_up(reader.consumer, ends):

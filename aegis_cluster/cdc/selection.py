@@ -114,7 +114,8 @@ class CDCConfig:
         return ConfigError(f"{key} = {getattr(self, key)!r}; allowed: {allowed}.", key=key)
 
     def seen(self, change: ChangeEvent) -> ChangeEvent | None:
-        """Return the change with its selected and masked columns, or None if it is not selected."""
+        """Return the change with its selected and masked columns, or None if it is not selected. It
+        is for this package."""
         if self.operations is not None and change.operation not in self.operations:
             return None
         if change.is_snapshot and not self.snapshot:
@@ -157,6 +158,8 @@ class CDCConfig:
         """Return the row with the masks applied.
 
         source: the row's table; SQLite ignores the case of names.
+
+        It is for this package.
         """
         if not self.masks:
             return row

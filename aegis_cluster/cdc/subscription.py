@@ -136,7 +136,7 @@ class ChangeSubscription:
         await self._subscriber.__aenter__()
         return self
 
-    def planners(self) -> Sequence[Planner]:
+    def _planners(self) -> Sequence[Planner]:
         """Return what `aegis plan` asks about a named subscription."""
         return [] if self._planner is None else [self._planner]
 

@@ -45,7 +45,7 @@ async def of_altering(engine: StreamingEngine, topic: str, config: TopicConfig) 
     """Return a sentence for each way in which a change endangers a topic's messages."""
     described = await engine.describe_topic(topic)
     before = described.settings
-    losses = list(_of_settings(before, settings_with(before, config.changed_settings())))
+    losses = list(_of_settings(before, settings_with(before, config._changed_settings())))  # noqa: SLF001
     if (config.replication_factor or described.replication_factor) < described.replication_factor:
         losses.append(
             f"Only {config.replication_factor} of the {described.replication_factor} copies of each"

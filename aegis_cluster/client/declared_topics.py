@@ -84,7 +84,7 @@ def _read(declared: str) -> dict[str, Any]:
 
 
 def _given(chosen: TopicConfig) -> dict[str, Any]:
-    settings = replace(chosen, kind=TOPIC_KIND).changed_settings()
+    settings = replace(chosen, kind=TOPIC_KIND)._changed_settings()  # noqa: SLF001
     if chosen.key_check is None:  # a partitioner only implies it
         settings.pop("key_check", None)
     layout = {"partitions": chosen.partitions, "replication_factor": chosen.replication_factor}

@@ -215,7 +215,7 @@ class Leases:
 
     async def ask(self, action: str, lease: Lease, timeout: Seconds) -> LeaseState:
         """Send a request to one node after the other. It may be repeated, because it contains the
-        holder and the token."""
+        holder and the token. It is for this package."""
         ttl_ms = int(lease.ttl * 1000)
         request = LeaseAction(action, lease.name, lease.holder, lease.token, ttl_ms)
         cluster = self._cluster

@@ -254,7 +254,8 @@ class ReceivedMessage(Message, Generic[PayloadT]):
 
     @property
     def source(self) -> Redelivery | None:
-        """The subscriber that has delivered it, and can deliver it again."""
+        """The subscriber that has delivered it, and can deliver it again. It is for this
+        package."""
         return self._place[2]
 
     def _init_arguments(self, source: Redelivery | None = None) -> tuple[Any, ...]:
@@ -423,7 +424,7 @@ class Offset:
 
     @property
     def time_ms(self) -> int | None:
-        """The time in milliseconds since 1970; None for the other kinds."""
+        """The time in milliseconds since 1970; None for the other kinds. It is for this package."""
         return self.number if self.kind is _Kind.AT_TIME else None
 
     EARLIEST: ClassVar[Offset]
@@ -435,6 +436,8 @@ class Offset:
         """The offset at which reading starts in a partition that has these offsets now.
 
         at_time: the first offset of the batch with the first message from `time_ms` on.
+
+        It is for this package.
         """
         match self.kind:
             case _Kind.EARLIEST:

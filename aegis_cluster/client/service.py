@@ -26,18 +26,18 @@ class BackgroundPart(ABC):
     """Work that can run in a `Background`."""
 
     @abstractmethod
-    def as_service(self) -> Service:
+    def _as_service(self) -> Service:
         """Return the object by which a `Background` runs this part."""
 
-    def planners(self) -> Sequence[Planner]:
+    def _planners(self) -> Sequence[Planner]:
         """Return an object for each stored state of this part, by which `aegis plan` checks it."""
         return ()
 
-    def meet(self, others: Iterable[object]) -> None:  # noqa: B027 - most kinds need not know
-        """Learn of the parts that run in the same block. It is for this package."""
+    def _meet(self, others: Iterable[object]) -> None:  # noqa: B027 - most kinds need not know
+        """Learn of the parts that run in the same block."""
 
     @classmethod  # noqa: B027 - most kinds have nothing to check
-    def check_together(cls, parts: Sequence[Self]) -> None:
+    def _check_together(cls, parts: Sequence[Self]) -> None:
         """Raise `Misuse` if these parts of one kind cannot run in the same block."""
 
 
@@ -59,7 +59,7 @@ class Service(BackgroundPart):
         self.block = AsyncExitStack()
         self.running: object = None
 
-    def as_service(self) -> Service:
+    def _as_service(self) -> Service:
         return self
 
     async def start(self, engine: Engine) -> None:
@@ -76,7 +76,7 @@ class Service(BackgroundPart):
         """Whether it can work now."""
         return Health.of()
 
-    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         """Whether nothing is left to do up to these end offsets; tests wait for this."""
         return True
 
@@ -120,7 +120,7 @@ class ScopedTask(BackgroundPart, BackgroundActivity):
     async def healthy(self, *, timeout: Timeout = None) -> Health:
         """Whether it works, or stands by for another process."""
 
-    def as_service(self) -> Service:
+    def _as_service(self) -> Service:
         return _BlockService(self, self._own_engine)
 
     def _failures(self) -> list[FirstError]:

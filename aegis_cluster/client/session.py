@@ -98,14 +98,14 @@ class BackgroundActivity(ABC):
         """The name in messages."""
 
     @abstractmethod
-    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         """Whether it has nothing left to do, if the partitions end at these offsets."""
 
-    def due_in_ms(self) -> float:
+    def _due_in_ms(self) -> float:
         """The time after which it has work again without any new record."""
         return math.inf
 
-    async def end_idle_timeout(self) -> None:  # noqa: B027 - only stream processors have one
+    async def _end_idle_timeout(self) -> None:  # noqa: B027 - only stream processors have one
         """Go on as if it had waited long enough for partitions without records."""
 
 

@@ -115,7 +115,8 @@ class EngineCalls:
         return self.session.cluster
 
     def deadline(self, timeout: Timeout) -> float:
-        """The deadline of a call with this `timeout`, in the event loop's time."""
+        """The deadline of a call with this `timeout`, in the event loop's time. It is for this
+        package."""
         return self.session.deadline(timeout)
 
     # ---- topics
@@ -176,12 +177,12 @@ class EngineCalls:
         if wanted == TopicConfig():
             raise Misuse("Nothing to alter was given; for example retention='1d'.")
         if wanted.local_retention is not None or wanted.local_retention_bytes is not None:
-            wanted.check_change(name, (await self.describe_topic(name, timeout=timeout)).settings)
+            wanted._check_change(name, (await self.describe_topic(name, timeout=timeout)).settings)  # noqa: SLF001
         await self.cluster.alter_topic(
             arguments.name(name),
             partitions=wanted.partitions,
             replicas=wanted.replication_factor,
-            changes=wanted.changed_settings(),
+            changes=wanted._changed_settings(),  # noqa: SLF001
             deadline=self.deadline(timeout),
         )
 
@@ -739,7 +740,7 @@ class EngineCalls:
         is_object = config is not None
         config = parse_options(SubscribeConfig, config, options)
         if is_object:
-            config.require_ack_mode()
+            config._require_ack_mode()  # noqa: SLF001
         if filter is not None:
             hint = "give an EventFilter(…), for example EventFilter(where=your_function)"
             arguments.instance(filter, EventFilter, "filter", hint)

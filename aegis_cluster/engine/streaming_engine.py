@@ -121,7 +121,7 @@ class StreamingEngine(EngineCalls):
         if directory is None:
             self._keys = link_keys(keys, self.settings)
         self.session = Session(self.settings, timeout_s)
-        """The connections and defaults, for the other parts of this package."""
+        """The connections and defaults. It is for this package."""
         self.session.open_on_use = self._open_on_use
         self._opening = asyncio.Lock()
         self._was_entered = False

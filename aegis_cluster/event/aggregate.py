@@ -79,6 +79,8 @@ class AggregateRoot:
         """Note that the recorded events are stored.
 
         version: that of the last one.
+
+        It is for this package.
         """
         self.recorded.clear()
         self.version = version

@@ -150,7 +150,7 @@ def snapshot_event(
     if keys is None or len(subjects) < 2:
         return Event(event_type, data, subject=min(subjects, default=None))
     plain = json.dumps([event_type, data["state"]]).encode()
-    data["state"] = b64encode(keys.encrypt_jointly(subjects, plain)).decode()
+    data["state"] = b64encode(keys._encrypt_jointly(subjects, plain)).decode()  # noqa: SLF001
     return Event(SEALED_SNAPSHOT_TYPE, data)
 
 
@@ -166,7 +166,7 @@ def state_in(snapshot: Event, keys: SubjectKeys | None) -> Any:
     state = snapshot.data["state"]
     if event_type == SEALED_SNAPSHOT_TYPE:
         assert keys is not None
-        if (plain := keys.decrypt_jointly(snapshot.data["subjects"], b64decode(state))) is None:
+        if (plain := keys._decrypt_jointly(snapshot.data["subjects"], b64decode(state))) is None:  # noqa: SLF001
             return ERASED
         event_type, state = json.loads(plain)
     return unpacked(b64decode(state)) if event_type == PACKED_SNAPSHOT_TYPE else state

@@ -48,7 +48,8 @@ class AggregateLoader:
     def __init__(self, store: EventLog, adopt: Callable[[Event], Awaitable[None]] | None) -> None:
         self._store = store
         self._validator = SnapshotValidator(
-            partial(store.settings_events, ADOPTIONS_STREAM, None), adopt
+            partial(store._settings_events, ADOPTIONS_STREAM, None),  # noqa: SLF001
+            adopt,
         )
 
     def inputs_of(self, kind: type[AggregateRoot]) -> SnapshotInputs:
@@ -95,7 +96,7 @@ class AggregateLoader:
     async def _page(
         self, stream: str, start: int, deadline: float, *, unless_settings: bool = False
     ) -> StreamPage:
-        partition = await self._store.partition_by(stream, deadline)
+        partition = await self._store._partition_by(stream, deadline)  # noqa: SLF001
         return await self._store.link.read(
             partition, stream, start, None, deadline, unless_settings=unless_settings
         )
@@ -112,7 +113,7 @@ class AggregateLoader:
         page: the first of them, if they were read.
         """
         store = self._store
-        partition = await store.partition_by(stream, deadline)
+        partition = await store._partition_by(stream, deadline)  # noqa: SLF001
         first = snapshot.version + 1 if snapshot else 0
         page = page or await self._page(stream, first, deadline)
         records = page.records
@@ -175,7 +176,7 @@ class AggregateLoader:
     ) -> AsyncGenerator[Event]:
         """Yield the snapshots of this class and revision that no erasure has voided."""
         identity = kind.__name__, kind.snapshot_revision
-        async with aclosing(self._store.settings_events(stream, limit, deadline)) as events:
+        async with aclosing(self._store._settings_events(stream, limit, deadline)) as events:  # noqa: SLF001
             async for event in events:
                 data = event.data
                 if event.event_type in SNAPSHOT_TYPES:

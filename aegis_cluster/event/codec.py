@@ -68,7 +68,7 @@ def to_rows(stream: str, events: Sequence[Event], keys: SubjectKeys | None = Non
 
 def ids_of(stream: str, events: Sequence[Event]) -> bytes:
     """Join the ids of the events of one append. Raises `Misuse`."""
-    ids = [event.id_bytes for event in events]
+    ids = [event._id_bytes for event in events]  # noqa: SLF001
     if len(set(ids)) != len(ids):
         raise Misuse(f"An append to {stream!r} has two events with one id. Give each its own.")
     return b"".join(ids)
@@ -138,7 +138,7 @@ def _with_description(
     headers: list[tuple[str, bytes | None]], event: Event
 ) -> list[tuple[str, bytes | None]]:
     headers.append((TYPE_HEADER, event.event_type.encode()))
-    headers.append((ID_HEADER, event.id_bytes))
+    headers.append((ID_HEADER, event._id_bytes))  # noqa: SLF001
     # A program may have set it to anything, which compiled code would refuse with a `TypeError`.
     if given := _metadata_of(event):
         metadata, marker = encode_payload(given)
@@ -207,7 +207,7 @@ def _made(
     if event.subject is None:
         event._decode_data(value, headers)  # noqa: SLF001
     elif keys is None:
-        return SealedEvent.sharing(event)
+        return SealedEvent._sharing(event)  # noqa: SLF001
     else:
         _decrypt(event, event.subject, value or b"", headers, keys)
     return event

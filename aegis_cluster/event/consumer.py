@@ -60,12 +60,13 @@ class LeasedEvent(SealedEvent):
 
     __slots__ = ("message",)
     message: LeasedMessage
-    """The message that was delivered for it."""
+    """The message that was delivered for it. It is for this package."""
 
     @classmethod
     def of(cls, event: Event, message: LeasedMessage) -> Self:
-        """Create it from an event and the message that was delivered for it."""
-        leased = cls.sharing(event)
+        """Create it from an event and the message that was delivered for it. It is for this
+        package."""
+        leased = cls._sharing(event)
         leased.message = message
         return leased
 
@@ -138,9 +139,9 @@ class EventConsumer:
         await self.subscription.__aenter__()
         return self
 
-    def planners(self) -> list[Planner]:
+    def _planners(self) -> list[Planner]:
         """Return the object by which `aegis plan` checks this subscription."""
-        return self.subscription.planners()
+        return self.subscription._planners()  # noqa: SLF001
 
     async def __aexit__(self, kind: object = None, *_: object) -> None:
         await self.close()

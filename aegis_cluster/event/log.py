@@ -138,7 +138,7 @@ class EventLog:
     ) -> AsyncIterator[Event]:
         start = optional_non_negative("from_version", from_version)
         left = optional_non_negative("limit", limit)
-        partition = await self.partition_by(stream, deadline())
+        partition = await self._partition_by(stream, deadline())
         asked = left
         while left is None or left > 0:
             page = await self.link.read(
@@ -160,13 +160,14 @@ class EventLog:
         return StreamInfo(stream, head.last, head.before, head.deleted == 1, head.deleted == 2)
 
     async def page(self, stream: str, start: int) -> StreamPage:
-        """The next events of a stream from a version on, for subscriptions."""
+        """The next events of a stream from a version on, for subscriptions. It is for this
+        package."""
         return await self._page(stream, start, self._engine.deadline(None))
 
     async def _page(
         self, stream: str, start: int | None, deadline: float, limit: int | None = None
     ) -> StreamPage:
-        partition = await self.partition_by(stream, deadline)
+        partition = await self._partition_by(stream, deadline)
         return await self.link.read(partition, stream, start, limit, deadline)
 
     async def _head(self, stream: str, deadline: float) -> StreamRead:
@@ -174,17 +175,17 @@ class EventLog:
 
     async def partition_of(self, stream: str, *, timeout: Timeout = None) -> int:
         """The partition that holds a stream. Raises `Misuse`, `RequestTimeout`."""
-        return await self.partition_by(stream, self._engine.deadline(timeout))
+        return await self._partition_by(stream, self._engine.deadline(timeout))
 
-    async def partition_by(self, stream: str, deadline: float) -> int:
-        """`partition_of` with a deadline. It is for this package."""
+    async def _partition_by(self, stream: str, deadline: float) -> int:
+        """`partition_of` with a deadline."""
         check_stream(stream)
         return partition_for(stream.encode(), len((await self._info(deadline)).partitions))
 
-    async def settings_events(
+    async def _settings_events(
         self, stream: str, limit: int | None, deadline: float
     ) -> AsyncGenerator[Event]:
-        """Yield the settings and snapshots of a stream, newest first. It is for this package."""
+        """Yield the settings and snapshots of a stream, newest first."""
         partition = partition_for(stream.encode(), len((await self._info(deadline)).partitions))
         name = SETTINGS_PREFIX + stream
         start = None
@@ -243,9 +244,10 @@ class EventLog:
         self, partition: int, offset: int, count: int, *, wait_ms: int = 0
     ) -> list[Event]:
         """About `count` events of all streams in a partition, from an offset on. At the end of the
-        partition, wait for new events for up to `wait_ms`; the list may be empty."""
+        partition, wait for new events for up to `wait_ms`; the list may be empty. It is for this
+        package."""
         batches = await self._scan(partition, offset, count, wait_ms)
-        return [event for batch in batches for event in self.decode_all(partition, batch)]
+        return [event for batch in batches for event in self._decode_all(partition, batch)]
 
     async def _scan(
         self, partition: int, offset: int, count: int, wait_ms: int = 0
@@ -256,24 +258,25 @@ class EventLog:
         return await self.link.scan(partition, offset, bytes_max, deadline, wait_ms=wait_ms)
 
     async def ends(self) -> dict[int, int]:
-        """The offset after the newest event of each partition, including open transactions."""
+        """The offset after the newest event of each partition, including open transactions. It is
+        for this package."""
         info = await self.info()
         bounds = await list_offsets(self._engine.cluster, info.name, self._engine.deadline(None))
         return {partition: offsets.high_watermark for partition, offsets in bounds.items()}
 
     async def end_of(self, partition: int) -> int:
-        """The offset after the newest event of a partition."""
+        """The offset after the newest event of a partition. It is for this package."""
         return (await self.ends())[partition]
 
     # ---- decoding
 
     def decode(self, stream: str, version: int, partition: int, record: Record) -> Event:
-        """Decode an event from a record, and run its upcasters. Raises `CorruptRecord`,
-        `Misuse`."""
+        """Decode an event from a record, and run its upcasters. Raises `CorruptRecord`, `Misuse`.
+        It is for this package."""
         event = from_record(stream, version, partition, record, self.subject_keys)
         return upcast(event, self.upcasters) if self.upcasters else event
 
-    def decode_all(
+    def _decode_all(
         self, partition: int, batch: RecordColumns, wanted: Callable[[str], bool] | None = None
     ) -> list[Event]:
         """Decode the events of one batch, and run their upcasters.
@@ -301,7 +304,8 @@ class EventLog:
         return self._queue.link
 
     async def info(self) -> TopicInfo:
-        """The topic, created if it does not exist. Raises `InvalidTopic`, `RequestTimeout`."""
+        """The topic, created if it does not exist. Raises `InvalidTopic`, `RequestTimeout`. It is
+        for this package."""
         return await self._info(self._engine.deadline(None))
 
     async def exists(self, *, timeout: Timeout = None) -> bool:

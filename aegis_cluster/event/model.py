@@ -158,7 +158,7 @@ class Event:
         return event_id  # type: ignore[return-value]  # narrowed by its type above
 
     @property
-    def id_bytes(self) -> bytes:
+    def _id_bytes(self) -> bytes:
         """The sixteen bytes of `event_id`."""
         event_id = self._id
         return event_id if isinstance(event_id, bytes) else event_id.bytes
@@ -184,7 +184,7 @@ class Event:
         self.metadata[CORRELATION_ID] = cause.correlation_id or str(cause.event_id)
         return self
 
-    def take_place_of(self, stored: Event) -> None:
+    def _take_place_of(self, stored: Event) -> None:
         """Take over the id, time, stream, version, offset and subject of a stored event, and the
         metadata that this one lacks. The result of an upcaster gets them in this way."""
         for name in ("_id", "_time_ms", "aggregate_id", "offset", "partition", "version"):
@@ -216,7 +216,7 @@ class SealedEvent(Event):
     __slots__ = ()
 
     @classmethod
-    def sharing(cls, event: Event) -> Self:
+    def _sharing(cls, event: Event) -> Self:
         """Return an event of this class that shares all that the given one has."""
         made = cls.__new__(cls)
         for name in Event.__slots__:
@@ -225,7 +225,7 @@ class SealedEvent(Event):
         return made
 
     def __copy__(self) -> Self:
-        return self.sharing(self)
+        return self._sharing(self)
 
     if not TYPE_CHECKING:  # type checkers would accept any name
 

@@ -73,7 +73,7 @@ class PlainSnapshots:
         newest: dict[object, Event] = {}
         is_deleted = False
         deadline = self._store.engine.deadline(None)
-        async with aclosing(self._store.settings_events(stream, None, deadline)) as events:
+        async with aclosing(self._store._settings_events(stream, None, deadline)) as events:  # noqa: SLF001
             async for event in events:
                 if last_exposed is None and is_exposed(event):
                     last_exposed = event.version

@@ -134,6 +134,8 @@ class PostgresTarget(BuiltinTarget):
     dsn: an address, as libpq takes it.
     rebuild_in_place: a rebuild begins with the projection's `drop`, as in SQLite; for projections
         that write to tables which they do not create.
+
+    Its methods are for this package.
     """
 
     is_remote = True

@@ -333,11 +333,11 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         with session.work.having(self), self._failure.reporting(), noted:
             await self._follow(None, {}, live=True)
 
-    def as_service(self) -> Service:
+    def _as_service(self) -> Service:
         """Return the object by which a `Background` runs this projection."""
         return ProjectionService(self)
 
-    def planners(self) -> Sequence[Planner]:
+    def _planners(self) -> Sequence[Planner]:
         """Return the object by which `aegis plan` checks this projection."""
         return [ProjectionPlanner(self._store, self._target, self._writer)]
 
@@ -345,7 +345,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         """Whether the last `run` has not failed, and the target answers."""
         return Health.of(self._failure.reason or self._calls.outage)
 
-    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         if self._staging and self._staging.is_active:
             return False
         chosen = Filter.of(self._projection.streams, self._projection.event_types)

@@ -267,7 +267,7 @@ class EventReader:
     def _events_of(self, frame: _Frame) -> list[Event]:
         if frame.batch is None:
             return []
-        events = self._store.decode_all(frame.partition, frame.batch, self._filter.wants_stream)
+        events = self._store._decode_all(frame.partition, frame.batch, self._filter.wants_stream)  # noqa: SLF001
         return self._filter.of_types(events)
 
 

@@ -86,7 +86,7 @@ def upcast(event: Event, upcasters: Mapping[str, Upcaster]) -> Event:
         event = copy_event(event)  # the upcaster may give one object to many events
         event._upcast_from = (*earlier, before)  # noqa: SLF001
         if is_new:
-            event.take_place_of(stored)
+            event._take_place_of(stored)  # noqa: SLF001
         event.subject = subject or event.subject
         if event.event_type == before:
             return event

@@ -43,11 +43,11 @@ class AggregateSnapshots(BackgroundPart):
         arguments.subclass(kind, AggregateRoot, "kind")
         self._planner = SnapshotPlanner(store, kind, Filter.of(streams, None))
 
-    def as_service(self) -> Service:
+    def _as_service(self) -> Service:
         """Return the object by which a `Background` runs this part."""
         return _NoWork(f"Snapshots of {self._planner.name}")
 
-    def planners(self) -> Sequence[Planner]:
+    def _planners(self) -> Sequence[Planner]:
         """Return the object by which `aegis plan` checks the snapshots."""
         return [self._planner]
 
@@ -146,7 +146,10 @@ class SnapshotPlanner(Planner):
         )
 
     async def _newest_definition(self, stream: str, deadline: float) -> Definition | None:
-        events = [e async for e in self._store.settings_events(stream, SETTINGS_SEARCHED, deadline)]
+        events = [
+            e
+            async for e in self._store._settings_events(stream, SETTINGS_SEARCHED, deadline)  # noqa: SLF001
+        ]
         snapshots = (e for e in events if e.event_type in SNAPSHOT_TYPES)
         return next((event.data for event in snapshots if event.data), None)
 

@@ -238,7 +238,7 @@ class EventStore(EventLog):
                 if not subjects or expected.get(stream) == ExpectedVersion.NO_STREAM:
                     continue
                 if new := {subject for subject in subjects if keys.status(subject) == "missing"}:
-                    partition = await self.partition_by(stream, deadline)
+                    partition = await self._partition_by(stream, deadline)
                     page = await self.link.read(
                         partition, stream, None, RECENT_EVENTS, deadline, backwards=True
                     )
@@ -613,5 +613,5 @@ _APPEND_MANY: Final = EventStore.append_many
 def _of_settings(
     subject: Write, event: Event, marks: dict[str, Any], records: Sequence[Row], info: TopicInfo
 ) -> Write:
-    append = StreamAppend(SETTINGS_PREFIX + subject.append.stream, ANY, event.id_bytes, marks)
+    append = StreamAppend(SETTINGS_PREFIX + subject.append.stream, ANY, event._id_bytes, marks)  # noqa: SLF001
     return Write(subject.partition, append, records, checked_size(records, info))

@@ -126,12 +126,12 @@ class SubjectKeys:
 
     def encrypt(self, subject: str, event_id: UUID, data: bytes) -> bytes:
         """Encrypt data with the subject's key, which is created if necessary. Raises
-        `SubjectErased`."""
+        `SubjectErased`. It is for this package."""
         return self._sealed(self._writing_key(subject), data, _bound_to(subject, event_id))
 
     def decrypt(self, subject: str, event_id: UUID, data: bytes) -> bytes | None:
         """The decrypted data; None if the key is destroyed. Raises `SubjectKeyMissing`,
-        `CorruptRecord`."""
+        `CorruptRecord`. It is for this package."""
         if (key := self._key(subject)) is None:
             return None
         return self._opened(key, data, _bound_to(subject, event_id), f"event {event_id}")
@@ -141,14 +141,14 @@ class SubjectKeys:
         key = _derived_key(b"checksum", [self._writing_key(subject)])
         return hmac.digest(key, event_id.bytes + data, "sha256")[:CHECKSUM_BYTES]
 
-    def encrypt_jointly(self, subjects: Collection[str], data: bytes) -> bytes:
-        """Encrypt data so that the erasure of any of these subjects erases it. It is for this
-        package. Raises `SubjectErased`."""
+    def _encrypt_jointly(self, subjects: Collection[str], data: bytes) -> bytes:
+        """Encrypt data so that the erasure of any of these subjects erases it. Raises
+        `SubjectErased`."""
         keys = [*map(self._writing_key, sorted(subjects))]
         return self._sealed(_derived_key(b"joint", keys), data, b"")
 
-    def decrypt_jointly(self, subjects: Collection[str], data: bytes) -> bytes | None:
-        """Undo `encrypt_jointly`, as `decrypt` does. It is for this package."""
+    def _decrypt_jointly(self, subjects: Collection[str], data: bytes) -> bytes | None:
+        """Undo `_encrypt_jointly`, as `decrypt` does."""
         keys = [key for subject in sorted(subjects) if (key := self._key(subject))]
         if len(keys) < len(subjects):
             return None

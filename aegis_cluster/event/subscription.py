@@ -66,7 +66,7 @@ class Position(NamedTuple):
         except Misuse:
             raise Misuse(f"{text!r} is not a position; one looks like '0:17,1:4'.") from None
 
-    def as_dict(self) -> dict[int, int]:
+    def _as_dict(self) -> dict[int, int]:
         return dict(self.offsets)
 
     def __str__(self) -> str:
@@ -93,7 +93,7 @@ class EventSubscription(BackgroundActivity):
     ) -> None:
         self._store = store
         self._filter = chosen
-        self._start = Checkpoint.of(start.as_dict()) if isinstance(start, Position) else start
+        self._start = Checkpoint.of(start._as_dict()) if isinstance(start, Position) else start  # noqa: SLF001
         self._points = dict(self._start.points if self._start else {})
         """The checkpoint before the events in `_ready`."""
         self._spans: Mapping[int, Sequence[BatchSpan]] = {}
@@ -195,7 +195,7 @@ class EventSubscription(BackgroundActivity):
             return event
         return None
 
-    def next_without_waiting(self) -> Event | None:
+    def _next_without_waiting(self) -> Event | None:
         """Return the next event of a running loop if it is ready and nothing comes before it."""
         if self._again or not self.delivery.is_single_uninterrupted:
             return None
@@ -364,7 +364,7 @@ class EventSubscription(BackgroundActivity):
         """The name in messages."""
         return f"A subscription to {self._store.topic}"
 
-    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         """Whether nothing is left to read below these end offsets, for tests that wait."""
         return self._is_waiting and await is_at_end(self._store, self._filter, self.checkpoint)
 
@@ -498,7 +498,7 @@ class _Steps(AsyncLoopIterator):
         self._has_begun = False
 
     async def __anext__(self) -> Event:
-        if self._has_begun and (event := self._subscription.next_without_waiting()) is not None:
+        if self._has_begun and (event := self._subscription._next_without_waiting()) is not None:  # noqa: SLF001
             return event
         self._has_begun = True
         return await anext(self._subscription)

@@ -226,7 +226,7 @@ class _ProjectionConnection(sqlite3.Connection):
 
 class SQLiteTarget(BuiltinTarget):
     """A SQLite file as the target of projections. Several projections and processes may share it;
-    see `Target`."""
+    see `Target`. Its methods are for this package."""
 
     def __init__(self, path: str | Path) -> None:
         self._address = Address(os.fsdecode(Path(path)), False)

@@ -25,5 +25,5 @@ async def upcast_types(store: EventLog, deadline: float) -> frozenset[str]:
     """Return the types for which any writer has had an upcaster. This creates no topic."""
     if not await store.exists():
         return frozenset()
-    async with aclosing(store.settings_events(UPCASTERS_STREAM, None, deadline)) as notes:
+    async with aclosing(store._settings_events(UPCASTERS_STREAM, None, deadline)) as notes:  # noqa: SLF001
         return frozenset([kind async for note in notes for kind in note.data["types"]])

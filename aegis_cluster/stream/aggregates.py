@@ -48,7 +48,8 @@ class Aggregator:
 
     @property
     def form(self) -> str:
-        """A name for the form of the state. A processor rejects state of another form."""
+        """A name for the form of the state. A processor rejects state of another form. It is for
+        this package."""
         return type(self).__name__
 
     def initial(self) -> Any:

@@ -63,6 +63,8 @@ class DatabaseSink:
 
         Raises the errors of `connect`, and errors of the database that no row has caused: it is
         unavailable, locked or full, or has no such table. Some rows may be written then.
+
+        It is for this package.
         """
         return await asyncio.to_thread(self._write, rows)
 

@@ -324,11 +324,11 @@ class StreamProcessor(BackgroundPart):
         end_dry_run_at(self)
         return await start(self.topology, self.settings, self._chosen(engine), on_restore)
 
-    def as_service(self) -> Service:
+    def _as_service(self) -> Service:
         """Return the object by which a `Background` runs this processor."""
         return ProcessorService(self.application_id, self._start_on)
 
-    def planners(self) -> Sequence[Planner]:
+    def _planners(self) -> Sequence[Planner]:
         """Return the object by which `aegis plan` checks this processor."""
         return [ProcessorPlanner(self.topology, self.settings)]
 

@@ -153,22 +153,23 @@ class ProcessorSettings(Options):
             )
 
     def dead_letter_topic(self, application_id: str) -> str:
-        """Return the topic for records at which a step failed."""
+        """Return the topic for records at which a step failed. It is for this package."""
         return self.dead_letter or own_topic(application_id, ".dead")
 
     @property
-    def max_ahead_ms(self) -> int | None:
+    def _max_ahead_ms(self) -> int | None:
         """`max_ahead` in milliseconds."""
         return None if self.max_ahead is None else duration_ms(self.max_ahead)
 
     @property
-    def close_after_idle_ms(self) -> int | None:
+    def _close_after_idle_ms(self) -> int | None:
         """`close_after_idle` in milliseconds."""
         return None if self.close_after_idle is None else duration_ms(self.close_after_idle)
 
     @classmethod
     def of(cls, given: dict[str, Any]) -> ProcessorSettings:
-        """Create settings from keywords. Raises `ConfigError`, also for an unknown one."""
+        """Create settings from keywords. Raises `ConfigError`, also for an unknown one. It is for
+        this package."""
         try:
             return parse_options(cls, None, given)
         except Misuse as error:

@@ -188,7 +188,8 @@ def _possible_repartitions(application_id: str) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class Topology:
-    """All operators of an application. Each one follows those that feed it."""
+    """All operators of an application. Each one follows those that feed it. Its methods are for
+    this package."""
 
     application_id: str
     nodes: tuple[Node, ...]

@@ -59,7 +59,7 @@ class Worker(worker.Worker[ModelT]):
         if not isinstance(given, StreamingEngine):  # as in `aegis worker`
             return super().run(given)
         queue = engine.persistent_subscription(self.topic, self.name, **self._of_queue)
-        queue.name_handler(self._identity)
+        queue._name_handler(self._identity)  # noqa: SLF001
         with queue as jobs:
             return jobs.run(self.handler, **self._of_run)
 

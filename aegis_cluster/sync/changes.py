@@ -33,9 +33,9 @@ class ChangeSubscription(BlockingReader[cdc.ChangeSubscription]):
 
     close = blocking_close(cdc.ChangeSubscription.close)
 
-    def planners(self) -> Sequence[Planner]:
-        """See `aegis_cluster.cdc.ChangeSubscription.planners`."""
-        return self._inner.planners()
+    def _planners(self) -> Sequence[Planner]:
+        """See `aegis_cluster.cdc.ChangeSubscription._planners`."""
+        return self._inner._planners()  # noqa: SLF001
 
     def ack(self, change: cdc.ChangeEvent | cdc.ChangeTransaction) -> None:
         """Call `change.ack()` or `transaction.ack()`."""
@@ -61,9 +61,9 @@ class Mirror(BlockingJob[cdc.Mirror]):
     healthy = blocking_health_check(cdc.Mirror.healthy)
     close = blocking_close(cdc.Mirror.close)
 
-    def planners(self) -> Sequence[Planner]:
-        """See `aegis_cluster.cdc.Mirror.planners`."""
-        return self._inner.planners()
+    def _planners(self) -> Sequence[Planner]:
+        """See `aegis_cluster.cdc.Mirror._planners`."""
+        return self._inner._planners()  # noqa: SLF001
 
     @property
     def applied(self) -> int:
@@ -84,9 +84,9 @@ class OutboxRouter(BlockingJob[cdc.OutboxRouter]):
     healthy = blocking_health_check(cdc.OutboxRouter.healthy)
     close = blocking_close(cdc.OutboxRouter.close)
 
-    def planners(self) -> Sequence[Planner]:
-        """See `aegis_cluster.cdc.OutboxRouter.planners`."""
-        return self._inner.planners()
+    def _planners(self) -> Sequence[Planner]:
+        """See `aegis_cluster.cdc.OutboxRouter._planners`."""
+        return self._inner._planners()  # noqa: SLF001
 
     @property
     def published(self) -> int:
@@ -102,9 +102,9 @@ class DebeziumPublisher(BlockingJob[cdc.DebeziumPublisher]):
     healthy = blocking_health_check(cdc.DebeziumPublisher.healthy)
     close = blocking_close(cdc.DebeziumPublisher.close)
 
-    def planners(self) -> Sequence[Planner]:
-        """See `aegis_cluster.cdc.DebeziumPublisher.planners`."""
-        return self._inner.planners()
+    def _planners(self) -> Sequence[Planner]:
+        """See `aegis_cluster.cdc.DebeziumPublisher._planners`."""
+        return self._inner._planners()  # noqa: SLF001
 
     @property
     def published(self) -> int:
@@ -164,9 +164,9 @@ class CDCEngine(BlockingJob[cdc.CDCEngine]):
         """See `aegis_cluster.cdc.CDCEngine.state`."""
         return self._inner.state
 
-    def planners(self) -> Sequence[Planner]:
-        """See `aegis_cluster.cdc.CDCEngine.planners`."""
-        return self._inner.planners()
+    def _planners(self) -> Sequence[Planner]:
+        """See `aegis_cluster.cdc.CDCEngine._planners`."""
+        return self._inner._planners()  # noqa: SLF001
 
     def progress(self) -> cdc.SnapshotProgress | None:
         """See `aegis_cluster.cdc.CDCEngine.progress`."""

@@ -116,9 +116,9 @@ class PersistentSubscription(QueueReader[persistent.PersistentSubscription], Gen
     delete = blocking(persistent.PersistentSubscription.delete)
     close = blocking_close(persistent.PersistentSubscription.close)
 
-    def planners(self) -> list[Planner]:
-        """See `aegis_cluster.PersistentSubscription.planners`."""
-        return self._inner.planners()
+    def _planners(self) -> list[Planner]:
+        """See `aegis_cluster.PersistentSubscription._planners`."""
+        return self._inner._planners()  # noqa: SLF001
 
     def run(
         self,
@@ -135,9 +135,9 @@ class PersistentSubscription(QueueReader[persistent.PersistentSubscription], Gen
         with process_end.stopped_by_sigterm(self.stop):
             portal.run(self._inner._run(handler, config, functools.partial(LeasedMessage, portal)))  # noqa: SLF001
 
-    def name_handler(self, handler: object) -> None:
-        """Name the handler before the queue opens. It is for this package."""
-        self._fork_safe_inner.name_handler(handler)
+    def _name_handler(self, handler: object) -> None:
+        """Name the handler before the queue opens."""
+        self._fork_safe_inner._name_handler(handler)  # noqa: SLF001
 
     def stop(self) -> None:
         """See `aegis_cluster.PersistentSubscription.stop`."""

@@ -156,7 +156,7 @@ class TopologyTestDriver:
             self._stores[topic, partition],
             on_error=self._settings.on_error,
             writers=self._layout.writers(topic),
-            max_ahead_ms=self._settings.max_ahead_ms,
+            max_ahead_ms=self._settings._max_ahead_ms,  # noqa: SLF001
             ordered=self._layout.ordered,
             key_checks=self._key_checks,
             is_serial=self._layout.is_serial(topic),
@@ -272,7 +272,7 @@ class TopologyTestDriver:
         watermarks = (task.time.watermark for task in self._tasks.values())
         self._present_ms = max(self._present_ms, *watermarks) + time_ms
         self._idle_ms += time_ms
-        idle_ms = self._settings.close_after_idle_ms
+        idle_ms = self._settings._close_after_idle_ms  # noqa: SLF001
         if idle_ms is not None and self._idle_ms >= idle_ms:
             while self._close_pending(self._present_ms - idle_ms):
                 self._run()

@@ -169,7 +169,7 @@ class World:
         return task.result()
 
     def close(self) -> None:
-        """End all programs, and close their unfinished coroutines."""
+        """End all programs, and close their unfinished coroutines. It is for this package."""
         self._programs.close()
 
     def failures(self) -> list[tuple[Program, BaseException]]:

@@ -298,7 +298,7 @@ class MarkedShop(Cluster):
         def is_idle():
             cdc._failure.check()
             with suppress(SourceUnavailable):  # it has lost its lease, and starts again
-                return cdc.state.role == "running" and connector.run(cdc.is_idle({}))
+                return cdc.state.role == "running" and connector.run(cdc._is_idle({}))
 
         self.until("it has captured all", is_idle)
 

@@ -171,7 +171,7 @@ def test_blocking_parts_have_planners(tmp_path):
         cdc = sync.CDCEngine(engine, SQLiteSource(tmp_path / "shop.db"))
         named = cdc.subscribe("users", CDCConfig(name="search"))
         parts = cdc, cdc.apply_to(tmp_path / "copy.db"), cdc.outbox(), cdc.debezium(), named
-        assert [len(part.planners()) for part in parts] == [1] * 5
+        assert [len(part._planners()) for part in parts] == [1] * 5
         named.close()
 
 

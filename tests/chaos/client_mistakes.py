@@ -143,4 +143,4 @@ def an_unknown_end_is_told_as_an_abort(patch: pytest.MonkeyPatch) -> None:
 
 def events_get_another_id_with_each_try(patch: pytest.MonkeyPatch) -> None:
     """The event store cannot recognise a repeated append."""
-    patch.setattr(Event, "id_bytes", property(lambda self: os.urandom(16)))
+    patch.setattr(Event, "_id_bytes", property(lambda self: os.urandom(16)))

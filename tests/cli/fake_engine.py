@@ -71,7 +71,7 @@ class FakeEngine:
 
     async def alter_topic(self, name: str, config: TopicConfig) -> None:
         self._topic(name)
-        config.changed_settings()
+        config._changed_settings()
         self.configs[name] = config
 
     def deadline(self, _timeout: None) -> float:

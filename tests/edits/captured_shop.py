@@ -30,7 +30,7 @@ class Version:
             return make(self.engine)
 
         self.part = self.run(made())
-        (self.planner,) = self.part.planners()
+        (self.planner,) = self.part._planners()
 
     def run(self, work):
         return self._shop.run(work, self._program)
@@ -125,7 +125,7 @@ class CapturedShop(Cluster):
 
         def is_idle():
             with suppress(SourceUnavailable):  # it has lost its lease, and starts again
-                return cdc.state.role == "running" and connector.run(cdc.is_idle({}))
+                return cdc.state.role == "running" and connector.run(cdc._is_idle({}))
 
         self.until("it has captured all", is_idle)
         for mirror in mirrors:

@@ -255,7 +255,7 @@ class Trial:
         return new
 
     def plan(self, version):
-        (planner,) = self.app(version).planners()
+        (planner,) = self.app(version)._planners()
         planner.coming = frozenset(["added"])
         return self.shop.run(planner.plan(self.shop.engine))
 
@@ -320,7 +320,7 @@ class Trial:
 
     def check_offline(self, old, new, plan):
         if self.is_exact and old["TableSink.database"] == "first.db":
-            (earlier,), (planner,) = self.app(old).planners(), self.app(new).planners()
+            (earlier,), (planner,) = self.app(old)._planners(), self.app(new)._planners()
             offline = planner.compare(earlier.definition())
             if not (offline.warnings or "convert" in str(offline.refusals)):
                 assert offline.outcome == plan.outcome

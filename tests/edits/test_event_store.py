@@ -236,11 +236,11 @@ async def deploy_projection(bank, old, new, caplog, *, is_pure):
     is_pure: the tables equal a fresh run of the old version.
     """
     runner = runner_of(bank, new)
-    (planner,) = runner.planners()
+    (planner,) = runner._planners()
     stored = (bank.folder / "tables").read_bytes()
     plan = await planner.plan(bank.engine)
     assert (bank.folder / "tables").read_bytes() == stored
-    offline = planner.compare(runner_of(bank, old).planners()[0].definition())
+    offline = planner.compare(runner_of(bank, old)._planners()[0].definition())
     caplog.clear()
     async with runner:
         try:
@@ -346,7 +346,7 @@ async def deploy_aggregate(bank, version, caplog, *, is_pure=True):
     kind = aggregate_of(version)
     store = bank.store(version)
     ends = await store.ends()
-    plan = await AggregateSnapshots(store, kind, "account-*").planners()[0].plan(bank.engine)
+    plan = await AggregateSnapshots(store, kind, "account-*")._planners()[0].plan(bank.engine)
     assert await store.ends() == ends
     caplog.clear()
     totals, errors = {}, set()

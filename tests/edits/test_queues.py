@@ -139,7 +139,7 @@ async def deploy_edit(world, engine, chance):
     new = old.edited(chance)
     app, model, deployments = Application(engine), Model(old), Deployments(world)
     await engine.create_topic("jobs", partitions=2)
-    (first,) = app.part(old, engine).planners()
+    (first,) = app.part(old, engine)._planners()
     assert (await first.plan(engine)).is_new
     version = await deployments.start(app.running(old))
     await app.send(4)
@@ -164,7 +164,7 @@ async def deploy_edit(world, engine, chance):
             await asyncio.sleep(15)  # a killed worker counts as running for some seconds
         await app.send(3 * rollout.is_busy)
         before = model.rules
-        (planner,) = app.part(code, engine).planners()
+        (planner,) = app.part(code, engine)._planners()
         plan = await planner.plan(engine)
         assert (await queue.describe()).config.rules == before, "the plan has changed the queue"
         if code.name != current.name:

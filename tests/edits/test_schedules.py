@@ -61,18 +61,18 @@ async def deploy_edit(world, engine, chance):
 
     await engine.create_topic("jobs", partitions=1)
     async with Background(engine, Worker("jobs", "workers", record)):
-        assert (await schedule_of(*old).planners()[0].plan(engine)).is_new
+        assert (await schedule_of(*old)._planners()[0].plan(engine)).is_new
         version, current = await start(old), old
         await asyncio.sleep(13)
         for code in [new, old] if rollout.rolls_back else [new]:
             if rollout.old_version != "rolling":
                 await version.end(rollout.old_version)
                 await asyncio.sleep(50 if rollout.has_expired_input else 1)
-            (planner,) = schedule_of(*code).planners()
+            (planner,) = schedule_of(*code)._planners()
             plan = await planner.plan(engine)
             assert plan.outcome == ("kept" if code[0] == current[0] else "migrated"), plan
             assert bool(plan.changes) == (code != current), plan
-            offline = planner.compare(schedule_of(*current).planners()[0].definition())
+            offline = planner.compare(schedule_of(*current)._planners()[0].definition())
             assert (offline.outcome, offline.changes) == (plan.outcome, plan.changes)
 
             before = len(ticks)

@@ -147,12 +147,12 @@ async def deploy_edit(world, engine, chance):
         await first.end(rollout.old_version)
         await asyncio.sleep(15)
         await call(old, old, new)
-    (planner,) = new.declare(runs)[0].planners()
+    (planner,) = new.declare(runs)[0]._planners()
     warnings = " ".join((await planner.plan(engine)).warnings)
     counted = re.search(r"could not run (\d+) of", warnings)
     assert int(counted[1] if counted else 0) == sum(not new.can_run(call) for call in waiting())
     if not all(new.can_run(call) for call in calls if call.version is old):
-        assert planner.compare(old.declare(runs)[0].planners()[0].definition()).warnings
+        assert planner.compare(old.declare(runs)[0]._planners()[0].definition()).warnings
 
     second = await start(new)
     await call(*[old, new] * (1 + rollout.is_busy))

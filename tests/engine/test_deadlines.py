@@ -86,7 +86,7 @@ def test_blocking_classes_have_the_same_calls() -> None:
             if name.startswith(f"{owner.__name__}.")
         }
         missing = {name for name in wanted if not hasattr(twin, name)}
-        missing -= {"deadline", "send_row"}
+        missing -= {"deadline"}
         assert not missing, owner
 
 

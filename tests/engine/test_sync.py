@@ -45,7 +45,7 @@ TWINS = [
 ]
 EARLIEST = SubscribeConfig(start=Offset.EARLIEST)
 FOR_OTHER_ROOMS = {"calls", "cluster", "deadline", "is_embedded", "is_exclusive"}
-FOR_OTHER_ROOMS |= {"is_cancelled", "note_progress", "note_steps", "release", "send_row", "session"}
+FOR_OTHER_ROOMS |= {"is_cancelled", "note_progress", "release", "session"}
 """Event stores, connectors and processors and tasks need these attributes."""
 
 

@@ -64,7 +64,7 @@ def test_a_blocking_projection_catches_up_and_can_be_rebuilt(tmp_path: Path) -> 
             assert totals.rebuild() == totals.applied == 5
             assert totals.state("account-2") == {"total": 7}
             assert totals.query(f"SELECT count(*) FROM {Totals().table}") == [(2,)]
-            assert totals.position.as_dict() == {0: 5}
+            assert totals.position._as_dict() == {0: 5}
 
 
 def test_an_interrupted_poll_loses_no_event(

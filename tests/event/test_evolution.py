@@ -297,7 +297,7 @@ def test_a_renamed_projection_does_not_apply_its_events_twice(store_run, tmp_pat
             with pytest.raises(Misuse, match="same code as 'payments'") as raised:
                 await runner.catch_up()
             assert runner.query("SELECT * FROM paid") == [(5,)]
-        assert (await runner.planners()[0].plan(store.engine)).refusals == (str(raised.value),)
+        assert (await runner._planners()[0].plan(store.engine)).refusals == (str(raised.value),)
 
     store_run(work)
 
@@ -314,7 +314,7 @@ def test_one_name_does_not_serve_two_selections(store_run, caplog):
                 polling.cancel()
         assert "has selected" not in caplog.text
         edited = store.persistent_subscription("search", event_types=["Paid"])
-        (refusal,) = (await edited.planners()[0].plan(store.engine)).refusals
+        (refusal,) = (await edited._planners()[0].plan(store.engine)).refusals
         with pytest.raises(ConfigError, match="has selected 'user-"):
             await edited.__aenter__()
         keep = re.search(r"keep='(\w+)'", refusal)[1]

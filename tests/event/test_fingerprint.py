@@ -63,7 +63,7 @@ def test_a_new_snapshot_has_the_digest_that_release_0_5_compares(store_run):
         store = with_rate(plain, 10)
         await store_snapshot(store, "a")
         (event,) = [
-            each async for each in store.settings_events("a", None, store.engine.deadline(None))
+            each async for each in store._settings_events("a", None, store.engine.deadline(None))
         ]
         assert event.data["made_from"] == upgrades.snapshot_digest([["cents"], store.upcasters])
 

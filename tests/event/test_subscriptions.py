@@ -238,7 +238,7 @@ def test_a_subscription_loses_no_event_after_a_timeout(store_run: Run) -> None:
                 while len(rest) < 699:
                     rest += await follow.poll(300)
             assert [first.version, *(event.version for event in rest)] == list(range(700))
-            assert follow.position.as_dict()[first.partition or 0] == 700
+            assert follow.position._as_dict()[first.partition or 0] == 700
 
     store_run(work)
 
@@ -253,7 +253,7 @@ def test_a_cancelled_poll_takes_no_events(store_run: Run) -> None:
             polling.cancel()
             await asyncio.gather(polling, return_exceptions=True)
             assert polling.cancelled()
-            assert follow.position.as_dict() == {await store.partition_of("a"): 1}
+            assert follow.position._as_dict() == {await store.partition_of("a"): 1}
             rest: list[Event] = []
             async with asyncio.timeout(100):
                 while len(rest) < 699:
@@ -291,7 +291,7 @@ def test_events_before_an_unreadable_event_are_delivered(store_run: Run) -> None
         async with careful.subscribe("a*") as follow:
             found = await follow.poll(timeout=WAIT_MAX_S)
             assert [event.version for event in found] == [0, 1]
-            assert follow.position.as_dict() == {await store.partition_of("a"): 2}
+            assert follow.position._as_dict() == {await store.partition_of("a"): 2}
             with pytest.raises(ValueError, match="nobody knows"):
                 await follow.poll(timeout=WAIT_MAX_S)
 

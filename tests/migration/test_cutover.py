@@ -238,7 +238,7 @@ async def test_ending_tiering_keeps_the_messages_whatever_kafka_was_told(move):
     await move.cut_over()
     before = replace(move.engine.cluster.metadata.topic("orders").settings, was_tiered=True)
     assert before.drops_remote_records
-    changes = TopicConfig(remote_storage="off").changed_settings()
+    changes = TopicConfig(remote_storage="off")._changed_settings()
     assert not settings_with(before, changes).drops_remote_records
 
 

@@ -124,6 +124,25 @@ BREAKS = (
             "StreamingEngine.list_waiting",
         )
     ),
+    *(
+        f"aegis_cluster.{method}"
+        for method in """
+            PersistentSubscription.name_handler sync.PersistentSubscription.name_handler
+            TaskFunction.message_for TaskFunction.plan_child TaskQueue.provide
+            TaskQueue.sending_engine cdc.Mirror.is_entered event.EventStore.decode_all
+            event.EventStore.partition_by event.EventStore.settings_events
+        """.split()  # noqa: SIM905
+    ),
+    *(
+        f"aegis_cluster.{owner}.planners"
+        for owner in """
+            PersistentSubscription Schedule TaskQueue Worker stream.StreamProcessor
+            cdc.CDCEngine cdc.ChangeSubscription cdc.DebeziumPublisher cdc.Mirror cdc.OutboxRouter
+            event.AggregateSnapshots event.EventConsumer event.ProjectionRunner
+            sync.CDCEngine sync.ChangeSubscription sync.DebeziumPublisher sync.Mirror
+            sync.OutboxRouter sync.PersistentSubscription sync.StreamProcessor sync.Worker
+        """.split()  # noqa: SIM905
+    ),
     # Imports
     "aegis kafka import --compression: none",
     "aegis kafka cutover --compression: none",

@@ -52,7 +52,7 @@ def total(shop, *arguments, **options):
 
 
 def planned(shop, app):
-    (planner,) = app.planners()
+    (planner,) = app._planners()
     return shop.run(planner.plan(shop.engine))
 
 
@@ -165,10 +165,10 @@ def test_an_edit_after_which_the_record_still_fails_is_no_correction(shop):
 
 
 def test_a_saved_definition_is_compared_without_a_cluster(shop):
-    saved = totals(shop, euros).planners()[0].definition()
+    saved = totals(shop, euros)._planners()[0].definition()
 
     def compared(*arguments, **options):
-        return totals(shop, *arguments, **options).planners()[0].compare(saved)
+        return totals(shop, *arguments, **options)._planners()[0].compare(saved)
 
     assert compared(euros).changes == compared(euros).warnings == ()
     assert compared(cents).changes == ("a step before sum is edited",)

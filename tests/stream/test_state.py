@@ -454,7 +454,7 @@ def test_settings_take_durations_as_text() -> None:
     settings = ProcessorSettings.of(given)
     assert settings.commit_interval == timedelta(milliseconds=50)
     assert settings.idle_timeout == timedelta(seconds=3)
-    assert settings.max_ahead_ms == 3_600_000
+    assert settings._max_ahead_ms == 3_600_000
     for name in given:
         for bad in ("soon", -5):
             with pytest.raises(ConfigError, match=name):

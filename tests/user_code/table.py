@@ -28,7 +28,7 @@ def row(kind, calls, **options):
 
 EXEMPT = {
     "It only holds a value, as a list does. The call that takes it fixes the value.": """
-        Event Event.caused_by Event.take_place_of LeasedEvent.caused_by LeasedEvent.take_place_of
+        Event Event.caused_by LeasedEvent.caused_by
         Message Outgoing
     """,
     "This package creates it, as a result or as the argument of a function.": """
@@ -48,20 +48,17 @@ EXEMPT = {
     "Only this package calls it.": """
         *.add_at Collect.add Collect.remove Collect.result First.add First.remove First.result
         Last.add Last.remove Last.result ReplayedLetters
-        *.check_together *.is_idle *Source.confirm *Source.open *Source.probe *Source.room_after
+        *Source.confirm *Source.open *Source.probe *Source.room_after
         *Target.ask *Target.begin *Target.bound *Target.delete_equal *Target.empty *Target.execute
         *Target.pieces *Target.prepare *Target.present *Target.query *Target.rehearse *Target.row
         *Target.stored *Target.switch *Target.unfit_column *Target.write Target
-        SQLiteTarget.change_key *Source.without_keys TopicConfig.check_change
+        SQLiteTarget.change_key *Source.without_keys
         Avg.add Avg.remove Avg.result Count.add Count.remove Count.result Max.add Max.remove
         Max.result Min.add Min.remove Min.result Reduce.add Reduce.remove Reduce.result Sum.add
         Sum.remove Sum.result CDCConfig.masked CDCConfig.seen DatabaseSink.write EventStore.decode
-        EventStore.decode_all OutboxConfig.is_of OutboxConfig.message
+        OutboxConfig.is_of OutboxConfig.message
         PersistentSubscription.is_cancelled PersistentSubscription.note_progress
-        PersistentSubscription.name_handler PersistentSubscription.note_steps *.meet
-        LeasedEvent.sharing SubjectKeys.decrypt_jointly SubjectKeys.encrypt_jointly
-        ProcessorSettings.of Producer.send_row Schedule.enqueue Topology.behind
-        TaskQueue.provide TaskFunction.message_for TaskFunction.plan_child
+        ProcessorSettings.of Schedule.enqueue Topology.behind
         PersistentSubscription.release
         Topology.carries_rows Topology.fed_by Topology.repartition_topic Topology.view_topic
     """,

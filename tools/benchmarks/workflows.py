@@ -55,7 +55,7 @@ async def chain() -> int:
 
 
 async def timed_publish(number: int) -> float:
-    engine = tasks.sending_engine()
+    engine = tasks._sending_engine()
     begun = time.perf_counter()
     await engine.publish("plain", number)
     return time.perf_counter() - begun

@@ -16,9 +16,6 @@ from tools.site.markdown import escaped
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-HIDDEN: Final = re.compile(
-    r"_.*|as_service|check_together|is_idle|end_idle_timeout|due_in_ms|send_row"
-)
 LINE_LENGTH: Final = 100
 STARS: Final = {griffe.ParameterKind.var_positional: "*", griffe.ParameterKind.var_keyword: "**"}
 
@@ -43,7 +40,7 @@ def _package() -> Any:
 
 
 def _paragraphs(member: Any, owner: str = "") -> Iterator[str]:
-    if HIDDEN.fullmatch(member.name) or member.is_module or not member.has_docstrings:
+    if member.name.startswith("_") or member.is_module or not member.has_docstrings:
         return
     yield f"### `{owner}.{member.name}`" if owner else f"## `{member.name}`"
     if signature := _signature(member):

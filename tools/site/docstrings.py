@@ -11,35 +11,10 @@ import griffe
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-INTERNAL: Final = {
-    "AggregateRoot": "saved",
-    "AegisError": "crash",
-    "Aggregator": "form",
-    "CDCConfig": "seen masked",
-    "ChangeSubscription": "delivery",
-    "DatabaseSink": "write",
-    "Event": "take_place_of id_bytes",
-    "EventConsumer": "delivery",
-    "EventStore": "page scan ends end_of decode decode_all info link",
-    "EventSubscription": "delivery next_without_waiting",
-    "LeasedEvent": "of message",
-    "LeasedMessage": "lock tries",
-    "Leases": "ask",
-    "Offset": "resolve time_ms",
-    "OutboxConfig": "is_of message",
-    "PersistentSubscription": "calls default_config delivery failure runner",
-    "Position": "of as_dict",
-    "ReceivedMessage": "source",
-    "StreamProcessor": "builder",
-    "StreamingEngine": "deadline session",
-    "SubjectKeys": "encrypt decrypt",
-    "Subscriber": "consumer",
-    "TableSink": "address",
-    "World": "close",
-}
-"""Methods that only the package calls."""
-OPAQUE: Final = re.compile(r"\w+Source|\w+Target|Topology|\w+Config|\w+Settings")
-"""Classes that applications only create and pass on, apart from `lag`."""
+INTERNAL: Final = re.compile(r"It\s+is\s+for\s+this\s+package")
+"""Says in a member's own docstring that applications do not use it."""
+OPAQUE: Final = re.compile(r"Its\s+methods(?:,\s+apart\s+from\s+`(\w+)`,)?\s+are\s+for\s+this")
+"""Says the same of a class that applications only create and pass on."""
 WRAPPED: Final = re.compile(r"[a-z_]+\(.*?\b([A-Z]\w+\.[a-z_]+)\)")
 """A method that is made from another one, such as `blocking(Producer.flush)`."""
 
@@ -50,7 +25,7 @@ class Conventions(griffe.Extension):
             mod.exports = list(getattr(importlib.import_module(mod.path), "__all__", ()))
 
     def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:
-        if re.fullmatch(r"\w+(Source|Target)", cls.name):
+        if OPAQUE.search(_text_of(cls)):
             cls.bases = []  # what they inherit is internal too
         own = {name: one for name, one in cls.members.items() if not one.is_alias}
         for name, member in own.items():
@@ -72,9 +47,14 @@ class Conventions(griffe.Extension):
 
 
 def _is_internal(cls: griffe.Class, member: griffe.Object) -> bool:
-    if OPAQUE.fullmatch(cls.name) and (member.is_function or "property" in member.labels):
-        return member.name not in {"__init__", "lag"}
-    return member.name in INTERNAL.get(cls.name, "").split()
+    opaque = OPAQUE.search(_text_of(cls))
+    if opaque and (member.is_function or "property" in member.labels):
+        return member.name not in {"__init__", opaque[1]}
+    return bool(INTERNAL.search(_text_of(member)))
+
+
+def _text_of(owner: griffe.Object) -> str:
+    return owner.docstring.value if owner.docstring else ""
 
 
 def _rewrite(owner: griffe.Object, names: Collection[str]) -> None:

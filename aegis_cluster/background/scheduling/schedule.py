@@ -88,7 +88,7 @@ class TypedTask(Protocol):
     def name(self) -> str: ...
     @property
     def topic(self) -> str: ...
-    def message_for(self, arguments: dict[str, Any]) -> tuple[Any, dict[str, Any]]: ...
+    def _message_for(self, arguments: dict[str, Any]) -> tuple[Any, dict[str, Any]]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,16 +189,16 @@ class Schedule(BackgroundPart):
         async with with_acl_hint(engine.cluster, "scheduler", topic=[self.topic]):
             await ticker.run()
 
-    def as_service(self) -> Service:
+    def _as_service(self) -> Service:
         """Return the object by which a `Background` runs this schedule."""
         return _ScheduleService(self)
 
-    def planners(self) -> list[Planner]:
+    def _planners(self) -> list[Planner]:
         """Return the object by which `aegis plan` checks this schedule."""
         return [SchedulePlanner(self.topic, self.name, self.timing, self._policy, self.message)]
 
     @classmethod
-    def check_together(cls, parts: Sequence[Self]) -> None:
+    def _check_together(cls, parts: Sequence[Self]) -> None:
         """Raise `Misuse` for two schedules that would take each other's ticks."""
         for (topic, name), count in Counter((part.topic, part.name) for part in parts).items():
             if count > 1:
@@ -238,7 +238,7 @@ def _call_of(function: object, topic: str, payload: Any) -> tuple[Any, dict[str,
     if function.topic != topic:
         raise Misuse(f"{function.name} is a task of {function.topic}; give that topic.")
     try:
-        return function.message_for(dict(given))
+        return function._message_for(dict(given))  # noqa: SLF001
     except TypeError as error:
         raise Misuse(f"The payload does not fit {function.name}: {error}.") from None
 
@@ -307,7 +307,7 @@ class Ticker(BackgroundActivity):
     def label(self) -> str:
         return _name_of(self._schedule)
 
-    def due_in_ms(self) -> float:
+    def _due_in_ms(self) -> float:
         return self.next_ms - self.now_ms()
 
     def ticks_within(self, ms: int) -> Iterator[int]:
@@ -317,7 +317,7 @@ class Ticker(BackgroundActivity):
     def now_ms(self) -> int:
         return self._session.virtual_time_ms(now_ms())
 
-    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         if is_due := self.next_ms <= self.now_ms():  # `run` sleeps through skipped time
             await self.publish_due()
         return not is_due

@@ -40,9 +40,9 @@ class FunctionQueue(Protocol):
 
     topic: str
 
-    def sending_engine(self) -> Any: ...
+    def _sending_engine(self) -> Any: ...
 
-    async def provide(self, session: Session) -> None:
+    async def _provide(self, session: Session) -> None:
         """Create the topic and its queue at their first use."""
 
 
@@ -164,7 +164,7 @@ class TaskFunction(Generic[P, Returned, Result]):
         )
 
     def _chosen_sender(self) -> Any:
-        return self._queue.sending_engine() if self._sender is None else self._sender
+        return self._queue._sending_engine() if self._sender is None else self._sender  # noqa: SLF001
 
     @property
     def topic(self) -> str:
@@ -176,20 +176,20 @@ class TaskFunction(Generic[P, Returned, Result]):
         """The key of its calls. It is for this package."""
         return self._options.get("key")
 
-    def message_for(self, arguments: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
-        """Return the payload and the options of a call. It is for this package."""
+    def _message_for(self, arguments: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+        """Return the payload and the options of a call."""
         call = self.signature.encode_arguments((), arguments)
         return call.payload, self._message_options(call)
 
-    async def plan_child(self, session: Session, call: EncodedCall, name: str) -> PlannedTask:
-        """Return a call as the child of a workflow. It is for this package."""
+    async def _plan_child(self, session: Session, call: EncodedCall, name: str) -> PlannedTask:
+        """Return a call as the child of a workflow."""
         options = self._message_options(call)
         if options.get("unique") is not None:
             raise Misuse(
                 f"A child cannot have a unique name, because another task might stand for it. Give"
                 f" {self.name} an id= instead, or enqueue it within a step."
             )
-        await self._queue.provide(session)
+        await self._queue._provide(session)  # noqa: SLF001
         options["id"] = options.get("id") or name
         options["headers"][RUN_HEADER] = name
         return PlannedTask.of(self._queue.topic, call.payload, **options)
@@ -201,7 +201,7 @@ class TaskFunction(Generic[P, Returned, Result]):
 
     async def _send(self, sender: Any, call: EncodedCall) -> Task:
         topic = self._queue.topic
-        await self._queue.provide(sender.session)
+        await self._queue._provide(sender.session)  # noqa: SLF001
         options = self._message_options(call)
         if self.is_workflow:
             options["headers"][RUN_HEADER] = uuid.uuid4().hex

@@ -187,8 +187,8 @@ class TaskQueue(Worker[Any]):
             raise Misuse("current_step is known only within a function that job.step() runs.")
         return step
 
-    def sending_engine(self) -> Any:
-        """Return the engine that enqueues now. It is for this package."""
+    def _sending_engine(self) -> Any:
+        """Return the engine that enqueues now."""
         if self._engine is not None:
             return self._engine
         running = CURRENT_TASK.get()
@@ -198,8 +198,8 @@ class TaskQueue(Worker[Any]):
                 return engine
         return default_engine()
 
-    async def provide(self, session: Session) -> None:
-        """Create the topic and its queue at their first use. It is for this package."""
+    async def _provide(self, session: Session) -> None:
+        """Create the topic and its queue at their first use."""
         await ensure_topic(session, self.topic)
         tasks = await task_calls(session, self.topic, session.deadline(None))
         if not (tasks.is_used or tasks.is_provided):
@@ -207,12 +207,12 @@ class TaskQueue(Worker[Any]):
             config = PersistentConfig(**options)
             queue: PersistentSubscription[Any]
             queue = PersistentSubscription(session, self.topic, self.name, config, named=options)
-            queue.name_handler(self.handler)
+            queue._name_handler(self.handler)  # noqa: SLF001
             queue.functions = dict.fromkeys(self._functions, "")
             await ensure_first_task_queue(queue, session.deadline(None))
             tasks.is_provided = True
 
-    def planners(self) -> list[Planner]:
+    def _planners(self) -> list[Planner]:
         """Return the object by which `aegis plan` checks the options and the waiting calls."""
         from aegis_cluster.background.task_queue.planning import TaskQueuePlanner
 
@@ -221,7 +221,7 @@ class TaskQueue(Worker[Any]):
         return [TaskQueuePlanner(declared, signatures, self._why_declined, self._why_held)]
 
     @classmethod
-    def check_together(cls, parts: Sequence[Self]) -> None:
+    def _check_together(cls, parts: Sequence[Self]) -> None:
         """Raise `Misuse` for two functions with one name in one queue."""
         known: dict[tuple[str, str, str], DeclaredName] = {}
         for part in parts:

@@ -146,7 +146,7 @@ class Workflow:
         digest = Arguments(EntryKind.SPAWN, name, function, *given).digest
         encoded = function.signature.encode_arguments(*given)
         encoded.headers[ANCESTORS_HEADER] = msgspec.json.encode(self._lineage).decode()
-        work = SpawnWork(self._session, partial(function.plan_child, self._session, encoded))
+        work = SpawnWork(self._session, partial(function._plan_child, self._session, encoded))  # noqa: SLF001
         former = former_names(renamed_from)
         return Call(EntryKind.SPAWN, name, former, digest, work=work, decode=decode)
 

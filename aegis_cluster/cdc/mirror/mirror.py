@@ -178,11 +178,11 @@ class Mirror(FeedFollower):
         return self._tables
 
     @property
-    def is_entered(self) -> bool:
+    def _is_entered(self) -> bool:
         """Whether its `async with` block runs."""
         return self._thread is not None
 
-    def planners(self) -> Sequence[Planner]:
+    def _planners(self) -> Sequence[Planner]:
         """Return what `aegis plan` asks about this mirror, and about others in the same target."""
         mirrors = (m for m in (self, *self._siblings) if name_of(m.target) == self._database)
         return [MirrorPlanner(self._feed, self._target, [t for m in mirrors for t in m.tables])]
@@ -228,7 +228,7 @@ class Mirror(FeedFollower):
             return True
         return False
 
-    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         feed = (partition for partition in ends if partition.topic == self._feed)
         return all(self._next.get(p.partition, 0) >= ends[p] for p in feed)
 

@@ -49,6 +49,8 @@ class MySQLSource(LogSource[MySQLReader]):
 
     The server needs `binlog_format = ROW`, `binlog_row_image = FULL` and `binlog_row_metadata =
     FULL`. The source needs PyMySQL: `pip install 'aegis-cluster[mysql]'`.
+
+    Its methods, apart from `lag`, are for this package.
     """
 
     def __init__(

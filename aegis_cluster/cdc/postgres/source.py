@@ -77,6 +77,8 @@ class PostgresSource(LogSource[PostgresReader]):
         more is dropped, and counts as lost. None: as much as the server allows.
 
     The source needs psycopg2: `pip install 'aegis-cluster[postgres]'`.
+
+    Its methods, apart from `lag`, are for this package.
     """
 
     def __init__(

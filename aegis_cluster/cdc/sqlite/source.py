@@ -112,6 +112,8 @@ class SQLiteSource(SourceThread["_Database"]):
     The file gets tables and triggers whose names begin with `_aegis_cdc`. Only one feed at a time
     can capture it. `PRAGMA journal_mode = WAL` is not needed, but lets writers and readers work at
     the same time.
+
+    Its methods are for this package.
     """
 
     def __init__(

@@ -127,6 +127,8 @@ class PostgresTarget(HasAddress, Target):
         triggers always run.
 
     The target needs psycopg2: `pip install 'aegis-cluster[postgres]'`.
+
+    Its methods are for this package.
     """
 
     overriding = " OVERRIDING SYSTEM VALUE"

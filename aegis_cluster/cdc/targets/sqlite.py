@@ -61,6 +61,8 @@ class SQLiteTarget(HasAddress, Target):
     Tables and later columns are created on demand, without types, so they store each value
     unchanged. Exact numbers, times, lists and integers above 2**63 - 1, for which SQLite has no
     type, are stored as text.
+
+    Its methods are for this package.
     """
 
     def __init__(self, path: str | Path) -> None:

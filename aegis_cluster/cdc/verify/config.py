@@ -36,10 +36,10 @@ class VerifyConfig(Options):
 
     @property
     def wait_s(self) -> float:
-        """`wait` in seconds."""
+        """`wait` in seconds. It is for this package."""
         return float(plain_value(self, "wait", 600_000)) / 1000
 
     @property
-    def every_s(self) -> float:
+    def _every_s(self) -> float:
         """`every` in seconds."""
         return float(plain_value(self, "every", 86_400_000)) / 1000

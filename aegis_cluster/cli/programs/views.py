@@ -209,7 +209,7 @@ class ViewsProgram(Program):
 
     async def find_parts(self, engine: StreamingEngine) -> FoundParts:
         await self._keep_dialects(engine)
-        return FoundParts([*planners_of(self._config, engine), *self._processor.planners()])
+        return FoundParts([*planners_of(self._config, engine), *self._processor._planners()])  # noqa: SLF001
 
     def _advice_for(self, error: str) -> str:
         """Errors name the settings of connectors and processors; say what this command has."""

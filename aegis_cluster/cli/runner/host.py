@@ -151,7 +151,7 @@ class ProgramHost:
 
 def _own_engines(parts: Sequence[Runnable]) -> list[StreamingEngine]:
     """A module makes its connectors and projections with an engine that it cannot open itself."""
-    services = (part.as_service() for part in parts if isinstance(part, BackgroundPart))
+    services = (part._as_service() for part in parts if isinstance(part, BackgroundPart))  # noqa: SLF001
     return [service.own_engine for service in services if service.own_engine is not None]
 
 

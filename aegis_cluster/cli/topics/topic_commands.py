@@ -203,8 +203,8 @@ async def _check_change(engine: StreamingEngine, name: str, config: TopicConfig)
 
     await engine.describe_topic(name)
     info = engine.cluster.metadata.topic(name)
-    config.check_change(name, info.settings)
-    settings = settings_with(info.settings, config.changed_settings())
+    config._check_change(name, info.settings)  # noqa: SLF001
+    settings = settings_with(info.settings, config._changed_settings())  # noqa: SLF001
     check_settings(name, settings)
     partitions = config.partitions or len(info.partitions)
     check_counts(name, partitions, config.replication_factor or info.replication_factor)

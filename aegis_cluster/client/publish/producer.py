@@ -117,7 +117,7 @@ class ProducerConfig(Options):
 
     def options(self, defaults: StreamingConfig) -> ProducerOptions:
         """The options as numbers, in bytes and seconds. Raises `ConfigError` for options that
-        exclude each other."""
+        exclude each other. It is for this package."""
         configured = defaults.producer
         acks = self.acks or configured.acks
         if self.idempotent and acks != "quorum":
@@ -147,11 +147,11 @@ class ProducerConfig(Options):
         )
 
     def transaction_timeout_ms(self) -> int:
-        """The transaction timeout in milliseconds."""
+        """The transaction timeout in milliseconds. It is for this package."""
         return int(plain_value(self, "transaction_timeout", TRANSACTION_TIMEOUT_MS_DEFAULT))
 
     def timeout_s(self, default: float) -> float:
-        """The request timeout in seconds."""
+        """The request timeout in seconds. It is for this package."""
         timeout_ms = plain_value(self, "request_timeout")
         return default if timeout_ms is None else float(timeout_ms / 1000)
 
@@ -271,8 +271,8 @@ class Producer(LoopPostMixin):
             self._note_direct_send(topic)
         return pending
 
-    async def send_row(self, topic: str, row: Row, deadline: float) -> Pending:
-        """Send an encoded message. It is for this package. Raises `TopicNotFound`."""
+    async def _send_row(self, topic: str, row: Row, deadline: float) -> Pending:
+        """Send an encoded message. Raises `TopicNotFound`."""
         record_output_topic(topic)
         return await self._accumulator_now().send(topic, row, deadline)
 

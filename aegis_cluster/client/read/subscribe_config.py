@@ -155,9 +155,9 @@ class SubscribeConfig(Options):
                         f"{key} only applies to consumer groups. Set group_id too.", key=key
                     )
 
-    def require_ack_mode(self) -> None:
+    def _require_ack_mode(self) -> None:
         """Refuse an object that meant manual acknowledgement in release 0.7. Its program would lose
-        messages with the automatic kind. It is for this package."""
+        messages with the automatic kind."""
         is_decisive = self.group_id and self.delivery_mode is DeliveryMode.AT_LEAST_ONCE
         if is_decisive and self.ack_mode is None:
             raise ConfigError(
@@ -169,7 +169,7 @@ class SubscribeConfig(Options):
 
     @property
     def first(self) -> Offset:
-        """The `start`, or its default."""
+        """The `start`, or its default. It is for this package."""
         if self.start is not None:
             return self.start
         is_transactional = self.delivery_mode is DeliveryMode.EXACTLY_ONCE
@@ -178,12 +178,12 @@ class SubscribeConfig(Options):
 
     @property
     def sees(self) -> Isolation:
-        """The isolation level for requests."""
+        """The isolation level for requests. It is for this package."""
         committed = self.isolation == "read_committed"
         return Isolation.COMMITTED if committed else Isolation.UNCOMMITTED
 
     def session_timeout_ms(self, default_ms: int) -> int:
-        """The session timeout in milliseconds."""
+        """The session timeout in milliseconds. It is for this package."""
         return int(plain_value(self, "session_timeout", default_ms))
 
 

@@ -137,12 +137,12 @@ class PersistentConfig(_NamedOptions):
 
     @property
     def ack_timeout_ms(self) -> int:
-        """The `ack_timeout` in milliseconds."""
+        """The `ack_timeout` in milliseconds. It is for this package."""
         return int(plain_value(self, "ack_timeout"))
 
     @property
     def rules(self) -> QueueSettings:
-        """The options that are stored with the subscription."""
+        """The options that are stored with the subscription. It is for this package."""
         return QueueSettings(
             self.ack_timeout_ms,
             self.max_deliveries or 0,

@@ -294,7 +294,7 @@ class PersistentSubscription(Generic[ModelT]):
         """Decodes the payloads, if they have a type. It is for this package."""
         self.default_config = PersistentConfig()
         """The options if there is no `config`, for this consumer and for a subscription that it
-        creates."""
+        creates. It is for this package."""
         self._consumer: SubscriptionSession | None = None
         self._starting = asyncio.Lock()
         self._closed = False
@@ -507,7 +507,7 @@ class PersistentSubscription(Generic[ModelT]):
             self._is_object,
         )
 
-    def planners(self) -> list[Planner]:
+    def _planners(self) -> list[Planner]:
         """Return the object by which `aegis plan` checks this subscription."""
         from aegis_cluster.client.subscriptions.planning import QueuePlanner
 
@@ -568,7 +568,7 @@ class PersistentSubscription(Generic[ModelT]):
         self._check_concurrency(config)
         if self.runner is not None:
             raise Misuse("The subscription runs a handler already; raise its concurrency instead.")
-        self.name_handler(handler)
+        self._name_handler(handler)
         runner = self.runner = Runner(
             self._session, handler, config, for_thread, self.failure.report
         )
@@ -597,9 +597,8 @@ class PersistentSubscription(Generic[ModelT]):
                 self.runner = None
                 self._is_stopped_early = False
 
-    def name_handler(self, handler: object) -> None:
-        """Name the handler before the queue opens, so that a renamed queue is recognised. It is
-        for this package."""
+    def _name_handler(self, handler: object) -> None:
+        """Name the handler before the queue opens, so that a renamed queue is recognised."""
         if isinstance(handler, HandlerIdentity):
             self._handler = handler
         elif not self._handler.name:
@@ -710,8 +709,8 @@ class PersistentSubscription(Generic[ModelT]):
         if not (await self._consumer.calls.ask(request, deadline, parts=parts)).is_held:
             raise LockLost(f"The task {message.task.id} is settled, or its lock has ended.")
 
-    async def note_steps(self, message: LeasedMessage, steps: tuple[RunningStep, ...]) -> None:
-        """Report the steps that a workflow is running. It is for this package."""
+    async def _note_steps(self, message: LeasedMessage, steps: tuple[RunningStep, ...]) -> None:
+        """Report the steps that a workflow is running."""
         release = self._session.cluster.metadata.release
         if self._consumer is not None and supports_feature(RUNNING_STEPS, release):
             request = ReportProgress(*self._consumer.key[:3], *message.lock[:3], steps)

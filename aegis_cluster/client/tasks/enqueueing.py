@@ -64,7 +64,7 @@ USUAL: Final = TaskHeader()
 class RowSender(Protocol):
     """A `Producer`, which belongs to a higher layer."""
 
-    async def send_row(self, topic: str, row: Row, deadline: float) -> Pending: ...
+    async def _send_row(self, topic: str, row: Row, deadline: float) -> Pending: ...
 
 
 class TaskNaming(NamedTuple):
@@ -142,7 +142,7 @@ async def enqueue(
     added = (TASK_HEADER, _encoded(header, is_sealed))
     rows = [_with(row, added) for row in rows]
     if len(rows) == 1:
-        receipts = [await (await producer.send_row(topic, rows[0], deadline)).receipt()]
+        receipts = [await (await producer._send_row(topic, rows[0], deadline)).receipt()]  # noqa: SLF001
     else:
         receipts = await _publish(producer, topic, rows, deadline)
     info = session.cluster.metadata.topic(topic)
@@ -170,7 +170,7 @@ async def _publish(
     sent: list[Pending | AegisError] = []
     for row in rows:
         try:
-            sent.append(await producer.send_row(topic, row, deadline))
+            sent.append(await producer._send_row(topic, row, deadline))  # noqa: SLF001
         except AegisError as error:
             sent.append(error)
     outcomes: list[Receipt | BaseException] = []

@@ -75,4 +75,4 @@ class StepReporter:
 
     async def _send(self, steps: tuple[RunningStep, ...]) -> None:
         with suppress(AegisError):  # only the timeline depends on it
-            await self._message.subscription.note_steps(self._message, steps)
+            await self._message.subscription._note_steps(self._message, steps)  # noqa: SLF001

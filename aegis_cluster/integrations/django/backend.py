@@ -124,7 +124,7 @@ class TaskBackend(BaseTaskBackend):
         is_named = isinstance(self.options.get("transactional"), str)
         others = [] if is_named else [alias for alias in connections if alias != first]
         usable = filter(_is_database, (first, *others))
-        return [Outbox(self.engine, alias, self.alias, self.provide) for alias in usable]
+        return [Outbox(self.engine, alias, self.alias, self._provide) for alias in usable]
 
     def _outbox_of_transaction(self) -> Outbox | None:
         return next((outbox for outbox in self.outboxes if outbox.is_in_transaction), None)
@@ -364,10 +364,10 @@ class TaskBackend(BaseTaskBackend):
     def topic_of(self, queue: str) -> str:
         """Return the topic of a queue, which is created at its first use."""
         topic = f"{self.prefix}.{queue}"
-        self.provide(topic)
+        self._provide(topic)
         return topic
 
-    def provide(self, topic: str, timeout: float | None = None) -> None:
+    def _provide(self, topic: str, timeout: float | None = None) -> None:
         """Create a missing topic with its queue, which keeps its tasks until a worker comes."""
         portal, engine = portal_and_engine(self.engine)
         queue = topic.removeprefix(f"{self.prefix}.")

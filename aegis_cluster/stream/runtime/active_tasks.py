@@ -135,7 +135,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
             schemas=ModelDecoder(self.engine.session),
             writers=self.layout.writers(partition.topic),
             log=logs[partition.partition] if partition.partition < len(logs) else None,
-            max_ahead_ms=self.settings.max_ahead_ms,
+            max_ahead_ms=self.settings._max_ahead_ms,  # noqa: SLF001
             ordered=self.layout.ordered,
             deployment=self.layout.deployment,
             key_checks=self._key_checks,

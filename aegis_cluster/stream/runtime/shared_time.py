@@ -161,7 +161,7 @@ class EventTime:
         self._tasks = tasks
         self._exchange = board
         topology = tasks.layout.topology
-        idle_ms = tasks.settings.close_after_idle_ms
+        idle_ms = tasks.settings._close_after_idle_ms  # noqa: SLF001
         may_be_late = tasks.settings.idle_timeout is not None or idle_ms is not None
         self._followed = {
             topic: followed_topics(topology, topic, may_be_late=may_be_late)
@@ -259,7 +259,7 @@ class EventTime:
     ) -> Iterator[tuple[Task, int | None, int]]:
         """Yield new watermarks for idle tasks, or for one of their repartition nodes."""
         # Workers of release 0.1.0 do not limit their watermarks.
-        ahead_ms = self._tasks.settings.max_ahead_ms
+        ahead_ms = self._tasks.settings._max_ahead_ms  # noqa: SLF001
         latest = NEVER if ahead_ms is None else self.present_ms() + ahead_ms
         for topic, followed_by in self._followed.items():
             for end, topics in followed_by.items():

@@ -332,7 +332,7 @@ class StreamWorker(BackgroundActivity):
 
     # ---- for tests of applications
 
-    async def is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
+    async def _is_idle(self, ends: Mapping[TopicPartition, int]) -> bool:
         subscriber = self._member.subscriber
         if self._paused or subscriber is None or not await is_caught_up(subscriber.consumer, ends):
             return self._paused
@@ -349,7 +349,7 @@ class StreamWorker(BackgroundActivity):
             for task in tasks
         )
 
-    async def end_idle_timeout(self) -> None:
+    async def _end_idle_timeout(self) -> None:
         """Let all partitions count as idle, and wait until event time has followed."""
         if any(node.follows_event_time for node in self._tasks.layout.topology.nodes):
             async with self._tasks.lock:

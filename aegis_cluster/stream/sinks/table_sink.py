@@ -86,7 +86,7 @@ class TableSink:
 
     @cached_property
     def address(self) -> Address:
-        """Where the database is, however `database` names it."""
+        """Where the database is, however `database` names it. It is for this package."""
         address = Address.of(self.database)
         assert address is not None
         return address._replace(schema=explicit_schema(self.schema) or address.schema)

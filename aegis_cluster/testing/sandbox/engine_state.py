@@ -36,9 +36,9 @@ class EngineState:
 async def state_of(session: Session, ends: Mapping[TopicPartition, int]) -> EngineState:
     state = EngineState()
     for work in list(session.work):
-        if not await work.is_idle(ends):
+        if not await work._is_idle(ends):  # noqa: SLF001
             state.busy.append(work.label)
-        state.due_ms = min(state.due_ms, work.due_in_ms())
+        state.due_ms = min(state.due_ms, work._due_in_ms())  # noqa: SLF001
     for user, function in list(session.users.items()):
         if isinstance(user, PersistentSubscription):
             (state.served if user.runner or function else state.polled).add((user.topic, user.name))
@@ -49,14 +49,14 @@ async def state_of(session: Session, ends: Mapping[TopicPartition, int]) -> Engi
                 state.busy.append(function)
             due_s = min(user.buffer.delayed.values(), default=math.inf)
             state.due_ms = min(state.due_ms, 1000 * (due_s - session.cluster.now()))
-        elif function and isinstance(user, BackgroundActivity) and not await user.is_idle(ends):
+        elif function and isinstance(user, BackgroundActivity) and not await user._is_idle(ends):  # noqa: SLF001
             state.busy.append(function)
     return state
 
 
 async def pass_event_time(session: Session) -> None:
     """Let processors close the windows that only wait for their `idle_timeout`."""
-    await asyncio.gather(*(work.end_idle_timeout() for work in session.work))
+    await asyncio.gather(*(work._end_idle_timeout() for work in session.work))  # noqa: SLF001
 
 
 async def skip(session: Session, ms: int) -> None:

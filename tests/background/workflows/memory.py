@@ -98,7 +98,7 @@ class MemoryRun:
 
     # ---- the history
 
-    async def note_steps(self, message, steps):
+    async def _note_steps(self, message, steps):
         pass
 
     def add(self, entry):

@@ -19,7 +19,7 @@ def ran():
 def warnings_of(aegis, tasks):
     async def plan():
         async with StreamingEngine.connect(aegis.bootstrap) as engine:
-            return await tasks.planners()[0].plan(engine)
+            return await tasks._planners()[0].plan(engine)
 
     return asyncio.run(plan()).warnings
 

@@ -487,7 +487,7 @@ def test_the_commands_show_where_a_run_waits(aegis, tasks, ran, capsys):
 
     async def plan():
         async with StreamingEngine.connect(aegis.bootstrap) as engine:
-            return await tasks.planners()[0].plan(engine)
+            return await tasks._planners()[0].plan(engine)
 
     handle = checkout_of(tasks, ran, blocks=False).enqueue_blocking(7)
     aegis.advance("15d", tasks)

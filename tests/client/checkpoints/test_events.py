@@ -138,7 +138,7 @@ def test_a_new_projection_is_refused_if_the_oldest_events_have_expired(place):
         await append(engine, 1)
         await expire(engine, "events")
         await append(engine, 2)
-        (planner,) = ProjectionRunner(store_of(engine), Seen(), "views").planners()
+        (planner,) = ProjectionRunner(store_of(engine), Seen(), "views")._planners()
         (refusal,) = (await planner.plan(engine)).refusals
         with pytest.raises(OffsetOutOfRange, match=r"would lack the oldest.*--rebuild") as raised:
             await project(engine)

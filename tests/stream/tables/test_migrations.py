@@ -77,7 +77,7 @@ def test_a_table_equals_its_database_after_each_migration(tmp_path, partitions, 
                     await running.stop()
                 await asyncio.to_thread(run, url, migration)
                 if expires:
-                    await cdc.is_idle({})
+                    await cdc._is_idle({})
                     await Trial.expire(engine)
                     running = await app.start(engine)
                 await until_equal(url, running, migration)

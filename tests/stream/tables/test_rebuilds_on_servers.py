@@ -23,7 +23,7 @@ def test_every_commit_is_an_answer_of_the_old_or_the_new_program(source, tmp_pat
                     await trial.write_some(5)
                     trial.revision += "deploy" in change
                     if "expire" in change:
-                        await cdc.is_idle({})
+                        await cdc._is_idle({})
                         await trial.expire(engine)
                     if "reset" in change:
                         await trial.reset(engine)

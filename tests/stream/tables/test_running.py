@@ -106,7 +106,7 @@ def test_sql_knows_the_tables_and_columns_of_its_feed(tmp_path):
             StreamingEngine.open(tmp_path / "log") as engine,
             CDCEngine(engine, SQLiteSource(tmp_path / "shop.db")) as cdc,
         ):
-            await cdc.is_idle({})
+            await cdc._is_idle({})
             query = "SELECT count(after.wish) AS n FROM shop WHERE source.table = '{}'"
             assert (await engine.sql(query.format("empty"))).to_pylist() == [{"n": 0}]
             with pytest.raises(Misuse, match="no table 'emty'; did you mean 'empty'"):

@@ -58,13 +58,13 @@ def test_partitions_keys_and_types_reach_sinks_and_sql(tmp_path):
                 "ALTER TABLE paid DETACH PARTITION late",
             ):
                 run(url, statement)
-                await cdc.is_idle({})
+                await cdc._is_idle({})
                 await (await reports(url).start(engine)).finish()
                 assert select(url, rows.format("report.paid")) == select(url, rows.format("paid"))
             with pytest.raises(Misuse, match=r"source\.table IN \('early'\)"):
                 await engine.sql("SELECT count(*) FROM shop WHERE source.table = 'paid'")
             run(url, "ALTER TABLE paid ADD fee numeric(5, 1)")
-            await cdc.is_idle({})
+            await cdc._is_idle({})
             fees = await engine.sql("SELECT typeof(max(after.fee)) AS fee FROM shop")
             assert fees.to_pylist() == [{"fee": "DECIMAL(5,1)"}]
 
@@ -100,7 +100,7 @@ def test_a_feed_without_a_catalog_gets_one_and_its_tables_their_partitions(tmp_p
 
     async def process(engine, url):
         async with CDCEngine(engine, PostgresSource(url, name="shop")) as cdc:
-            await cdc.is_idle({})
+            await cdc._is_idle({})
             await (await app.start(engine)).finish()
 
     async def follow(url):
@@ -122,7 +122,7 @@ def test_a_feed_without_a_catalog_gets_one_and_its_tables_their_partitions(tmp_p
 @pytest.mark.parametrize("started", [MARIADB, MYSQL])
 def test_the_catalog_of_mysql_follows_migrations_and_masks(started, tmp_path):
     async def described(engine, cdc):
-        await cdc.is_idle({})
+        await cdc._is_idle({})
         found = await CatalogReader(engine.cluster, "shop").read(engine.deadline(None))
         (table,) = found.catalog.named("t")
         return table.key, [(column.name, column.type, column.members) for column in table.columns]
