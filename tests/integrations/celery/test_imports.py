@@ -28,7 +28,7 @@ OURS = {
     "integrations.celery": """
         address backend channel envelope first_task ranking retries transport wakeup worker_setup
     """,
-    "security": "acl handshakes",
+    "security": "acl handshakes key_owner",
     "security.acl": "model",
     "wire.messages": "base quotas records",
 }
