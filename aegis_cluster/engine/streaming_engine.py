@@ -54,7 +54,6 @@ from aegis_cluster.engine.calls import (
 )
 from aegis_cluster.engine.channel import Channel
 from aegis_cluster.errors import AegisError, ConfigError, Misuse
-from aegis_cluster.host.sealed_loop import refuse_in_workflow
 
 if TYPE_CHECKING:
     from aegis_cluster.backup.summary import BackupInfo
@@ -290,6 +289,8 @@ class StreamingEngine(EngineCalls):
         return self
 
     async def _open_on_use(self) -> None:
+        from aegis_cluster.host.sealed_loop import refuse_in_workflow
+
         refuse_in_workflow("calls the cluster")
         async with self._opening:  # several tasks may make their first call at once
             if self.session.open_on_use is not None and not self.session.is_open:

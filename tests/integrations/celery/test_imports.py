@@ -34,7 +34,7 @@ OURS = {
 }
 """By package, all of its modules that are imported."""
 OURS_MAX = 100
-LIBRARIES = {"celery", "cramjam", "google_crc32c", "kombu", "msgspec", "typing_extensions"}
+LIBRARIES = {"celery", "cramjam", "google_crc32c", "kombu", "msgspec", "typing_extensions", "zmq"}
 
 
 def test_the_first_task_needs_no_engine(shop):
