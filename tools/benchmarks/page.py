@@ -24,7 +24,6 @@ from tools.benchmarks.sides import (
     KAFKA,
     NATS,
     OURS,
-    PREVIOUS_OF,
     SIDES,
     TLS,
     TLS_GATEWAY,
@@ -46,7 +45,6 @@ RUN: Final = ROOT / "docs/reference/benchmarks.json"
 PAGES: Final = (
     RUN.with_suffix(".md"),
     ROOT / "docs/internals/design/benchmarks.md",
-    ROOT / "docs/internals/design/requests.md",
     ROOT / "README.md",
 )
 HEADLINES: Final = {
@@ -226,30 +224,6 @@ def with_result(rows: Rows, name: str, result: Mapping[str, Any]) -> Rows:
     return {**rows, name: result}
 
 
-def _beside_previous(rows: Rows) -> str:
-    """The ratios of the last release and of both builds of this one to the same peer."""
-    lines = []
-    for name, row in ROWS.items():
-        for line in (line for line in row.lines if line.with_previous or name in WAITING):
-            peer = values_of(rows, line.peers[0], name, line.figure)
-            sides = (PREVIOUS_OF[line.own], *BUILDS[line.own])
-            previous, plain, compiled = (
-                ratio(values_of(rows, side, name, line.figure), peer) for side in sides
-            )
-            is_same = line.title.startswith("The same")
-            cells = {
-                "Measurement": f"{row.lines[0].title}, confluent-kafka" if is_same else line.title,
-                "Peer": SIDES[line.peers[0]].title,
-                "Theirs": _cell(median_of(rows, line.peers[0], name, line.figure)),
-                "Release 0.6": "1" if name in WAITING else previous,
-                "Plain": plain,
-                "Compiled": compiled,
-                "Goal": f"{'≥≤'[line.less_is_better]} {line.goals[0]}",
-            }
-            lines += [cells] if peer else []
-    return _table(lines)
-
-
 def _single_requests(rows: Rows) -> str:
     """The figures of one request at a time, in both builds."""
     lines = []
@@ -354,8 +328,6 @@ def parts(rows: Rows) -> dict[str, str]:
         **_comparisons(rows),
         "earlier_run": _runs(_earlier(rows), ROWS),
         "single_requests": _single_requests(rows),
-        "beside_previous": _beside_previous(rows),
-        "counts": _counts(rows),
         "latency": _medians(rows, LATENCY, BROKERS),
         "faults": _medians(rows, FAULTS, BROKERS),
         "frozen": (

@@ -21,7 +21,7 @@ from aegis_cluster.host import children
 from aegis_cluster.host.process_tree import ProcessTree
 from chaos.rolling.programs import ROOT, NotThere, Program, released
 from tools.backend import compiler, extension
-from tools.benchmarks.sides import COMPILED, LAST_RELEASED, RELEASED, SIDES
+from tools.benchmarks.sides import COMPILED, PURE, SIDES
 
 STOP_S: Final = 60.0
 _RELEASED_CODEC: Final = Path("aegis_cluster/wire/compiled_codec.pyx")
@@ -37,7 +37,7 @@ _KINDS: Final = {
 
 def program_of(build: str) -> Program:
     """Raises `ConfigError` if that build of this project is not there."""
-    if build in (RELEASED, LAST_RELEASED):
+    if build not in ("", PURE, COMPILED):
         try:
             program = released(build)
         except NotThere as error:

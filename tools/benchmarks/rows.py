@@ -14,7 +14,6 @@ from tools.benchmarks.sides import (
     OURS,
     PREVIOUS,
     PREVIOUS_KEYS,
-    PREVIOUS_OF,
     RELEASE,
     SIDES,
     TLS,
@@ -29,7 +28,6 @@ class Line(NamedTuple):
 
     peers: none if we are compared with ourselves. goals: of both builds, beside the first peer.
     divisor: the peer's figure, if it has another name. program: what runs on the peer.
-    with_previous: the last release is measured beside the first peer, too.
     """
 
     title: str
@@ -40,7 +38,6 @@ class Line(NamedTuple):
     divisor: str = ""
     program: str = ""
     less_is_better: bool = False
-    with_previous: bool = False
 
 
 class Row(NamedTuple):
@@ -58,7 +55,6 @@ class Row(NamedTuple):
     @property
     def sides(self) -> list[str]:
         wanted = {name for line in self.lines for name in (*BUILDS[line.own], *line.peers)}
-        wanted |= {PREVIOUS_OF[line.own] for line in self.lines if line.with_previous}
         return [name for name in SIDES if name in wanted]
 
 
@@ -66,21 +62,12 @@ def _cost(title: str, figure: str, peers: tuple[str, ...], *goals: float, own: s
     return Line(f"{title} (less is better)", peers, goals, own, figure, less_is_better=True)
 
 
-def _waiting(
-    request: str, cpu: float = 1, time: float = 1, with_keys: float = 1
-) -> tuple[Line, ...]:
+def _waiting(request: str) -> tuple[Line, ...]:
     """The lines of one request at a time beside the previous release, with their goals."""
     return (
-        _cost(f"Nodes' CPU time for {request}, µs", NODES_CPU, (PREVIOUS,), cpu, cpu),
-        _cost(f"Time of {request}, µs", "p50", (PREVIOUS,), time, time),
-        _cost(
-            f"Time of {request} with keys, µs",
-            "p50",
-            (PREVIOUS_KEYS,),
-            with_keys,
-            with_keys,
-            own=KEYS,
-        ),
+        _cost(f"Nodes' CPU time for {request}, µs", NODES_CPU, (PREVIOUS,)),
+        _cost(f"Time of {request}, µs", "p50", (PREVIOUS,), 1.3, 1.3),
+        _cost(f"Time of {request} with keys, µs", "p50", (PREVIOUS_KEYS,), 1.1, 1.1, own=KEYS),
     )
 
 
@@ -104,26 +91,23 @@ MAIN: Final = {
         _cost("Memory with gateways, MB", "mb", ("release-gateway",), 1.1, 1.1, own=GATEWAY),
     ), warm_s=None, rounds=3),
     "calls": Row("load.calls", (
-        Line("Keyed writes, one call a record, records/s", _BROKERS, (2.2, 3),
-             with_previous=True),
+        Line("Keyed writes, one call a record, records/s", _BROKERS, (2.2, 3)),
         Line("The same with confluent-kafka", _KAFKAS, (1.2, 1.5), GATEWAY),
         Line("The same, encrypted", (TLS,), (2.2, 2.5), KEYS),
         Line("The same, encrypted, with confluent-kafka", (TLS,), own=TLS_GATEWAY),
     )),
     "read": Row("load.read", (
-        Line("Reading one by one, records/s", _BROKERS, (1.5, 2), with_previous=True),
-        Line("The same with confluent-kafka", _KAFKAS, (1.05, 1.2), GATEWAY, with_previous=True),
+        Line("Reading one by one, records/s", _BROKERS, (1.5, 2)),
+        Line("The same with confluent-kafka", _KAFKAS, (1.05, 1.2), GATEWAY),
         Line("The same, encrypted", (TLS,), (1.5, 2), KEYS),
         Line("The same, encrypted, with confluent-kafka", (TLS,), own=TLS_GATEWAY),
     ), rounds=3),
     "lz4_calls": Row("load.lz4_calls", (
-        Line("Keyed writes with lz4, one call a record, records/s", _KAFKAS, (2.5, 2.7),
-             with_previous=True),
+        Line("Keyed writes with lz4, one call a record, records/s", _KAFKAS, (2.5, 2.7)),
         Line("The same, encrypted", (TLS,), (2.2, 2.2), KEYS),
     ), warm_s=8, rounds=3),
     "group_read": Row("load.group_read", (
-        Line("Reading one by one in a consumer group, records/s", _KAFKAS, (2, 2.3),
-             with_previous=True),
+        Line("Reading one by one in a consumer group, records/s", _KAFKAS, (2, 2.3)),
     ), warm_s=3, rounds=3),
     "lz4_read": Row("load.lz4_read", (
         Line("Reading lz4 one by one in a consumer group, records/s", _KAFKAS, (1.8, 1.8)),
@@ -133,7 +117,7 @@ MAIN: Final = {
         Line("Dicts written and then read, records/s", _KAFKAS, (1.5, 1.5)),
     ), warm_s=3, rounds=3),
     "one_write": Row("load.one_write", (
-        Line("One write at a time, writes/s", _BROKERS, (1.7, 3), with_previous=True),
+        Line("One write at a time, writes/s", _BROKERS, (1.7, 3)),
         Line("The same with confluent-kafka", _KAFKAS, own=GATEWAY),
         Line("The same, encrypted", (TLS,), (1.8, 2.2), KEYS),
         Line("The same, encrypted, with confluent-kafka", (TLS,), own=TLS_GATEWAY),
@@ -143,7 +127,7 @@ MAIN: Final = {
         Line("Reading them one by one, records/s", _KAFKAS, figure="read"),
     ), warm_s=3, rounds=3),
     "append": Row("events.one_writer", (
-        Line("One event appended at a time, appends/s", _POSTGRES, (0.8, 1.1), with_previous=True),
+        Line("One event appended at a time, appends/s", _POSTGRES, (0.8, 1.1)),
     )),
     "events": Row("events.many_writers", (
         Line("64 writers append, appends/s", _POSTGRES),
@@ -171,9 +155,9 @@ MAIN: Final = {
     ), "capture.debezium", "capture.prepare", warm_s=60, rounds=3),
 }  # fmt: skip
 WAITING: Final = {
-    "wait_publish": Row("waiting.publishes", _waiting("one publish", cpu=0.7, with_keys=0.65)),
-    "wait_append": Row("waiting.appends", _waiting("one append", time=0.7)),
-    "wait_task": Row("waiting.tasks", _waiting("a task's round trip", time=0.55)),
+    "wait_publish": Row("waiting.publishes", _waiting("one publish")),
+    "wait_append": Row("waiting.appends", _waiting("one append")),
+    "wait_task": Row("waiting.tasks", _waiting("a task's round trip")),
 }
 TYPED: Final = {
     "dataclasses": _typed("as_dataclasses", "dataclasses", 1.2, 1.15),

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 PURE, COMPILED = "pure", "compiled"
 RELEASED: Final = "0.4.0"
-LAST_RELEASED: Final = "0.6.0"
+LAST_RELEASED: Final = "0.7.0"
 
 
 class Side(NamedTuple):
@@ -23,7 +23,7 @@ class Side(NamedTuple):
 OURS, GATEWAY, KEYS, RELEASE = "ours", "gateway", "keys", "release"
 KAFKA, UNSYNCED, TLS, NATS = "kafka", "kafka-unsynced", "kafka-tls", "nats"
 DIRECTORY, TLS_GATEWAY = "directory", "tls-gateway"
-PREVIOUS, PREVIOUS_KEYS, PREVIOUS_GATEWAY = "previous", "previous-keys", "previous-gateway"
+PREVIOUS, PREVIOUS_KEYS = "previous", "previous-keys"
 SIDES: Final = {
     OURS: Side("Aegis Cluster", OURS, PURE),
     "compiled": Side("Aegis Cluster, compiled", OURS, COMPILED),
@@ -41,9 +41,8 @@ SIDES: Final = {
     TLS: Side("Kafka with TLS", KAFKA, is_encrypted=True),
     RELEASE: Side("Release 0.4", OURS, RELEASED),
     "release-gateway": Side("Release 0.4 with confluent-kafka", GATEWAY, RELEASED),
-    PREVIOUS: Side("Release 0.6", OURS, LAST_RELEASED),
-    PREVIOUS_KEYS: Side("Release 0.6 with keys", OURS, LAST_RELEASED, is_encrypted=True),
-    PREVIOUS_GATEWAY: Side("Release 0.6 with confluent-kafka", GATEWAY, LAST_RELEASED),
+    PREVIOUS: Side("Release 0.7", OURS, LAST_RELEASED),
+    PREVIOUS_KEYS: Side("Release 0.7 with keys", OURS, LAST_RELEASED, is_encrypted=True),
     "postgres": Side("PostgreSQL with standbys", "events"),
     "celery": Side("Celery on Redis", "jobs.redis"),
     DIRECTORY: Side("Celery on a directory", "jobs.directory", PURE),
@@ -58,8 +57,6 @@ BUILDS: Final = {
     DIRECTORY: (DIRECTORY, "compiled-directory"),
 }
 """The pure and the compiled side of each way to use this project."""
-PREVIOUS_OF: Final = {OURS: PREVIOUS, KEYS: PREVIOUS_KEYS, GATEWAY: PREVIOUS_GATEWAY}
-"""The side of the last release for each way."""
 
 
 def host_of(name: str) -> str:

@@ -26,7 +26,6 @@ from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from aegis_cluster.testing.postgres_server import postgres
 from chaos.rolling.programs import TODAY, Program
 from tools.benchmarks.remote import program_of
-from tools.benchmarks.sides import LAST_RELEASED
 from tools.benchmarks.view_worker import QUERY
 
 if TYPE_CHECKING:
@@ -189,7 +188,7 @@ class _Shop:
 async def cost(stage: Stage, _seconds: float) -> Sample:
     """Compare the first load with that of release 0.6, and steady writes with a refresh."""
     began = time.perf_counter()
-    earlier = await asyncio.to_thread(program_of, LAST_RELEASED)
+    earlier = await asyncio.to_thread(program_of, "0.6.0")
     with postgres(fsync="on", autovacuum="off") as server:
         shop = _Shop(stage, server)
         await shop.fill(10)

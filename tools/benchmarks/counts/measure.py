@@ -40,7 +40,7 @@ def measure(
         install.require("valgrind", "vgdb")
     results: dict[str, dict[str, Counts]] = {}
     for side in sides:
-        is_old = side in (PREVIOUS, PREVIOUS_KEYS)  # it has no durable steps
+        is_old = side in (PREVIOUS, PREVIOUS_KEYS)  # it declares workflows otherwise
         own = {name: times for name, times in requests.items() if not (is_old and name == "step")}
         results[side] = {request: {} for request in own}
         for in_valgrind in (False, True) if with_instructions else (False,):
