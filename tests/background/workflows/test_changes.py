@@ -7,6 +7,8 @@ from dataclasses import make_dataclass
 import pytest
 
 from aegis_cluster import PermanentError, StreamingEngine, TaskQueue, WorkflowChanged
+from aegis_cluster.basics.concurrency.backoff import Backoff
+from aegis_cluster.broker.subscriptions.workflows import suspending
 
 HELD = "It waits for code that fits it. "
 
@@ -60,7 +62,9 @@ A, B = ("a", 1, {}), ("b", 2, {})
         ([A, None], "The code fails where this run has gone on, with TypeError"),
     ],
 )
-def test_a_run_goes_on_or_is_held_until_the_rollback(aegis, ran, steps, why, blocks):
+def test_a_run_goes_on_or_is_held_until_the_rollback(aegis, ran, steps, why, blocks, monkeypatch):
+    # Real time passes too, and a run that is due for its next try shows no reason.
+    monkeypatch.setattr(suspending, "HOLDS", Backoff(3_600, 86_400, jitter=0))
     old, order = deploy(aegis, ran, A, B, blocks=blocks)
     handle = order.enqueue_blocking()
     aegis.run_until_idle(old)
