@@ -21,6 +21,7 @@ from freezegun import freeze_time
 from aegis_cluster import Message, Offset, StreamingEngine, TopicConfig, sync
 from aegis_cluster.broker.replica.partition import Partition
 from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.client.session import Session
 from aegis_cluster.config import NodeAddress
 from aegis_cluster.errors import (
     ConfigError,
@@ -203,6 +204,31 @@ def test_an_engine_opens_once_at_its_first_calls(tmp_path: Path) -> None:
         return [message.payload for message in await opened(tmp_path).history("a", 9)]
 
     assert run(main) == [1]
+
+
+@pytest.mark.parametrize(
+    "step", [(in_process.InProcessNode, "start"), (Session, "open")], ids=["node", "client"]
+)
+def test_a_cancelled_start_releases_the_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: tuple[type, str]
+) -> None:
+    """It is cancelled when the start of its node, or of its client, has just begun."""
+    begin = getattr(*step)
+
+    async def work() -> None:
+        def cancelled_meanwhile(*given: Any) -> Any:
+            monkeypatch.undo()
+            task.get_loop().call_soon_threadsafe(task.cancel)
+            return begin(*given)
+
+        monkeypatch.setattr(*step, cancelled_meanwhile)
+        task = asyncio.create_task(opened(tmp_path).__aenter__())
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        async with opened(tmp_path) as engine:
+            await engine.create_topic("t")
+
+    run(work)
 
 
 @pytest.mark.parametrize("first", ["producer", "subscribe", "queue", "lease"])

@@ -81,14 +81,14 @@ def test_both_remedies_for_expired_records_work(shop, rekeyed, which, expected):
 
 
 @pytest.mark.release
-def test_a_deleted_group_hides_no_expired_records_but_a_reset_one_gives_them_up(shop):
+def test_a_deleted_group_hides_no_expired_records_but_the_remedy_gives_them_up(shop):
     total(shop, rekeyed=True)
     shop.order(50)
     shop.expire("orders")
     shop.order(1)
     shop.aegis("group delete app")
     shop.refusal(shop.totals(rekeyed=True), "Offsets 2 to 2 of orders/0", OffsetOutOfRange)
-    shop.aegis("group reset app --to earliest")
+    shop.aegis("stream reset app --keep-state --yes")
     assert total(shop, rekeyed=True) == 301
 
 
