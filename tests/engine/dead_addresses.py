@@ -46,7 +46,6 @@ LOCAL: Final = {
     "StreamingEngine.start",  # enters the engine, whose timeout is that of `open` or `connect`
     "Subscriber.batches",  # waits for messages as long as there are none, like the iterator
     "StreamingEngine.task",
-    "Producer._send_row",  # for the package itself; `enqueue` uses it
     "StreamingEngine.lease",  # entering it asks; see tests/client/test_leases.py
 }  # fmt: skip
 """Public calls that send no request, or that only close something."""
