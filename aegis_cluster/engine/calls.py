@@ -141,8 +141,8 @@ class EngineCalls:
         Raises `TopicExists`, `InvalidTopic`, `NotEnoughReplicas`, `ConfigError`, `RequestTimeout`,
         `OutcomeUnknown`.
         """
-        await self.session.ready()
         config = parse_options(TopicConfig, config, options)
+        await self.session.ready()
         deadline = self.deadline(timeout)
         await create_named_topic(
             self.session, name, config, deadline, exist_ok=exist_ok, chosen=config
@@ -172,10 +172,10 @@ class EngineCalls:
         Raises `TopicNotFound`, `InvalidTopic` (fewer partitions, or an impossible value),
         `NotEnoughReplicas`, `ConfigError`, `OutcomeUnknown`, and `Misuse` without any option.
         """
-        await self.session.ready()
         wanted = parse_options(TopicConfig, config, changes)
         if wanted == TopicConfig():
             raise Misuse("Nothing to alter was given; for example retention='1d'.")
+        await self.session.ready()
         if wanted.local_retention is not None or wanted.local_retention_bytes is not None:
             wanted._check_change(name, (await self.describe_topic(name, timeout=timeout)).settings)  # noqa: SLF001
         await self.cluster.alter_topic(
