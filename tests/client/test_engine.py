@@ -515,10 +515,13 @@ def test_closing_an_engine_ends_a_publish_under_way_as_unknown() -> None:
     run(test())
 
 
-def test_an_engine_that_is_not_open_refuses_calls() -> None:
+def test_an_engine_that_was_closed_refuses_calls() -> None:
     async def test() -> None:
-        with pytest.raises(Misuse):
-            await StreamingEngine.connect("tcp://127.0.0.1:1").list_topics()
+        async with fake_node(topic_info()) as node:
+            async with engine_at(node) as engine:
+                pass
+            with pytest.raises(Misuse, match="was closed"):
+                await engine.list_topics()
 
     run(test())
 
