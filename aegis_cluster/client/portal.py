@@ -35,7 +35,7 @@ from aegis_cluster.client.delivery import DeliveryTracker, ItemIterator
 from aegis_cluster.client.portal_loop import PortalLoop, Repair
 from aegis_cluster.client.session import CALLING_THREAD, IS_HANDLING_EXCEPTION
 from aegis_cluster.errors import Misuse
-from aegis_cluster.host import greenlets, interruptions, system
+from aegis_cluster.host import greenlets, interruptions, system, thread_switches
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -48,6 +48,9 @@ ForkSafe = TypeVar("ForkSafe", bound="Blocking[Any]")
 P = ParamSpec("P")
 T = TypeVar("T")
 Method = Callable[Concatenate[Any, P], T]
+
+_QUICK_CALL_S: Final = 0.05
+"""A call that takes longer waits for something else than the interpreter."""
 
 
 class Portal:
@@ -162,8 +165,19 @@ class Portal:
         Raises `Misuse` after `close`, in a process that was forked since, and in the loop's own
         thread, which would wait for itself.
         """
-        future = self.submit(work)
+        thread_switches.shorten()
         try:
+            return self._wait(self.submit(work))
+        finally:
+            thread_switches.restore()
+
+    @staticmethod
+    def _wait(future: Future[T]) -> T:
+        try:
+            try:
+                future.exception(_QUICK_CALL_S)
+            except TimeoutError:
+                thread_switches.restore()
             return future.result()
         except CancelledError:
             raise Misuse("The engine was closed meanwhile.") from None
