@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import random
 import shutil
 import time
@@ -221,6 +222,7 @@ def test_all_history_is_read_back_from_small_disks(shop, store, size, tmp_path):
     aegis("topic", "delete", TOPIC, "--yes")
 
     def objects():
-        return [file.parent.name for file in store.bucket.rglob("xl.meta")]
+        folders = os.walk(store.bucket)  # unlike `rglob`, it skips what is deleted meanwhile
+        return [os.path.basename(path) for path, _, files in folders if "xl.meta" in files]
 
     wait_until(lambda: objects() == [MARK], "its objects are deleted")
