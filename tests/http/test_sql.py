@@ -1,4 +1,4 @@
-"""SQL at the door of a real node, where each query has a process."""
+"""SQL at the door of a real node, where queries run in other processes."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ import pytest
 from pyarrow import parquet
 
 from aegis_cluster import StreamingEngine
+from aegis_cluster.errors import QueryFailed
 from aegis_cluster.http.access import AccessControl, GatewayListener
 from aegis_cluster.http.app import application, routes
 from aegis_cluster.http.data.engines import Engines
 from aegis_cluster.http.data.routes import DataRoutes
-from aegis_cluster.http.sql import protocol, reading, route
+from aegis_cluster.http.sql import process, protocol, reading, route, worker
 from aegis_cluster.stream import MaterializedView, StreamProcessor
 from tests.http.listening import listening
 from tests.http.users import GatewayCluster
@@ -103,7 +104,52 @@ async def test_results_come_as_json_csv_and_parquet(site, ann, monkeypatch):
     with closing(writer):
         file = (await reader.read()).partition(b"\r\n\r\n")[2]
     assert parquet.read_table(io.BytesIO(file)).to_pylist() == [{"=text": "=1+1"}]
+    assert len(workers()) <= 1
+
+
+@at_a_door
+async def test_a_worker_serves_only_its_users_next_queries(site, ann, monkeypatch):
+    monkeypatch.setattr(process, "IDLE_S", 600)
+    await site.enforce()
+    bob = await site.user("bob", "read topic other")
+    count = {"query": "SELECT count(*) FROM t"}
+    assert (await ann("POST /sql", {"query": "FROM t LIMIT 1"})).status == 200
+    first = workers()
+    await site.engine.publish("t", {"n": 100})
+    assert (await ann("POST /sql", count)).json["rows"] == [[101]]
+    assert workers() == first != []
+    assert (await bob("POST /sql", {"query": "SELECT 1"})).json["rows"] == [[1]]
+    (second,) = workers()
+    assert [second] != first
+    assert (await bob("POST /sql", count)).status == 404
     assert not workers()
+
+
+@at_a_door
+async def test_a_worker_ends_when_it_is_large_or_has_waited(site, ann, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(process, "IDLE_MEMORY_SHARE", 0)
+        assert (await ann("POST /sql", {"query": "SELECT 1"})).status == 200
+    assert not workers()
+    monkeypatch.setattr(process, "IDLE_S", 0)
+    assert (await ann("POST /sql", {"query": "SELECT 1"})).status == 200
+    await until(lambda: not workers())
+
+
+@at_a_door
+async def test_a_worker_that_has_died_while_it_waited_is_replaced(site, ann, monkeypatch):
+    assert (await ann("POST /sql", {"query": "SELECT 1"})).status == 200
+    (idle,) = workers()
+    idle.kill()
+    await until(lambda: not idle.is_running())
+    assert (await ann("POST /sql", {"query": "SELECT 2"})).json["rows"] == [[2]]
+
+
+def test_a_query_that_has_ended_asks_its_gateway_nothing():
+    gateway = worker.Gateway(io.BytesIO(), io.BytesIO())
+    gateway.end_with(protocol.Done(memoryview(b""), []))
+    with pytest.raises(QueryFailed, match="has ended"):
+        gateway.names()
 
 
 @at_a_door
@@ -144,9 +190,10 @@ async def test_a_query_ends_with_its_client_and_others_wait_their_turn(site, ann
     monkeypatch.setattr(route, "WAIT_S", WAIT_MAX_S)
     waiting = asyncio.create_task(ann("POST /sql", {"query": "SELECT 1"}))
     assert (await ann("GET /topics")).status == 200
+    (endless,) = workers()
     writer.close()
     assert (await waiting).json["rows"] == [[1]]
-    assert not workers()
+    assert not endless.is_running()
 
 
 @at_a_door

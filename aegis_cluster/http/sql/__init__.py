@@ -1,4 +1,4 @@
-"""`POST /sql`: each query runs in a process of its own, which has no key and no link to a node.
+"""`POST /sql`: each query runs in a separate process, which has no key and no link to a node.
 
 `route` limits the queries of a gateway, `process` starts and ends a `worker`, and `reading` answers
 what that asks about topics, with the permissions of the query's user. `protocol` has their

@@ -20,7 +20,7 @@ from aegis_cluster.http.data.following import until_disconnected
 from aegis_cluster.http.data.shapes import Query
 from aegis_cluster.http.responses import JSON_TYPE, Refusal
 from aegis_cluster.http.sql import protocol
-from aegis_cluster.http.sql.process import result_of
+from aegis_cluster.http.sql.process import Workers
 from aegis_cluster.http.sql.protocol import Done, QueryJob
 from aegis_cluster.http.sql.reading import QueryReader
 from aegis_cluster.limits import KIB
@@ -57,6 +57,7 @@ class Queries:
         self._running: Counter[str] = Counter()
         self._waiting: Counter[str] = Counter()
         self._ended = asyncio.Event()
+        self._workers = Workers()
 
     async def ask(self, call: HttpCall) -> Response:
         accepted = [
@@ -87,7 +88,7 @@ class Queries:
     async def _run(self, call: HttpCall, job: QueryJob) -> Done:
         user = request_access(call.request).caller.user
         async with self._turn_of(user), aclosing(QueryReader(call)) as reading:
-            return await result_of(job, reading)
+            return await self._workers.result_of(user, job, reading)
 
     @asynccontextmanager
     async def _turn_of(self, user: str) -> AsyncIterator[None]:

@@ -1,4 +1,4 @@
-"""The process that runs one SQL query in DuckDB."""
+"""The process that runs SQL queries in DuckDB, one at a time."""
 
 from __future__ import annotations
 
@@ -37,12 +37,13 @@ if TYPE_CHECKING:
 
 
 class Gateway:
-    """The topics as the gateway describes them; see `query.source.Topics`."""
+    """The topics as the gateway describes them for one query; see `query.source.Topics`."""
 
     def __init__(self, from_gateway: BinaryIO, to_gateway: BinaryIO) -> None:
         self._input = from_gateway
         self._output = to_gateway
         self._lock = threading.Lock()
+        self._has_ended = False
         self._scans = itertools.count()
         self._decoder = Decoder(lru_cache(1_000)(self._schema), self._latest_id)
         self.interrupt: Callable[[], None] = lambda: None
@@ -53,14 +54,17 @@ class Gateway:
 
     def _ask(self, asked: Any, shape: Any) -> Any:
         with self._lock:  # DuckDB reads from several threads
+            if self._has_ended:  # a thread that reads ahead must not disturb the next query
+                raise QueryFailed("The query has ended.")
             self._output.write(protocol.framed(asked))
             self._output.flush()
             return self.receive(shape)
 
     def end_with(self, outcome: protocol.Done | protocol.Failed) -> None:
-        self._lock.acquire()
-        self._output.write(protocol.framed(outcome))
-        self._output.flush()
+        with self._lock:
+            self._has_ended = True
+            self._output.write(protocol.framed(outcome))
+            self._output.flush()
 
     def names(self) -> list[str]:
         return list(self._ask(protocol.AskNames(), list[str]))
@@ -182,13 +186,15 @@ class _WithoutPandas:
 
 def main() -> None:
     system.lower_priority(10)  # the node's writers go first
-    gateway = Gateway(sys.stdin.buffer, os.fdopen(os.dup(1), "wb"))
+    from_gateway, to_gateway = os.fdopen(0, "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # whatever a library prints is not a message
     sys.meta_path.insert(0, _WithoutPandas())
-    try:
-        gateway.end_with(answer(gateway.receive(protocol.QueryJob), gateway))
-    except AegisError as error:
-        gateway.end_with(protocol.Failed(type(error).__name__, f"{error!s:.2000}"))
+    while from_gateway.peek(1):
+        gateway = Gateway(from_gateway, to_gateway)
+        try:
+            gateway.end_with(answer(gateway.receive(protocol.QueryJob), gateway))
+        except AegisError as error:
+            gateway.end_with(protocol.Failed(type(error).__name__, f"{error!s:.2000}"))
 
 
 if __name__ == "__main__":
