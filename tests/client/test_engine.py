@@ -520,7 +520,7 @@ def test_an_engine_that_was_closed_refuses_calls() -> None:
         async with fake_node(topic_info()) as node:
             async with engine_at(node) as engine:
                 pass
-            with pytest.raises(Misuse, match="was closed"):
+            with pytest.raises(Misuse, match="not open"):
                 await engine.list_topics()
 
     run(test())
