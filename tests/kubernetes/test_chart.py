@@ -133,10 +133,15 @@ def test_each_pod_advertises_its_own_service(tmp_path):
 
 def test_settings_keep_their_types(tmp_path):
     settings = {"page_cache": 33554432, "kafka_create_topics": False, "shards": 2, "rack": None}
-    settings["http_trusted_proxies"] = ["10.0.0.0/8"]
+    settings["http_trusted_proxies"] = ["10.0.0.0/8", "127.0.0.1/32"]
+    settings["kafka_listeners"] = [
+        {"name": name, "address": f"0.0.0.0:{port}", "advertised": f"example.org:{port}"}
+        for name, port in (("a", 9095), ("b", 9096))
+    ]
     node = node_of(rendered("", "--set-json", f"settings={json.dumps(settings)}"), 0, tmp_path)
     assert (node.page_cache_bytes, node.kafka_create_topics, node.shards) == (33554432, False, 2)
-    assert node.http_trusted_proxies == ("10.0.0.0/8",)
+    assert node.http_trusted_proxies == ("10.0.0.0/8", "127.0.0.1/32")
+    assert [listener.name for listener in node.kafka_listeners] == ["a", "b"]
 
 
 def test_every_pod_is_restricted_and_only_nodes_count_as_nodes():

@@ -138,3 +138,22 @@ command:
   - |
     {{- $files.Get (printf "scripts/%s" (last .)) | nindent 4 }}
 {{- end }}
+
+{{/* A setting as the value of a variable: a list has commas, and a list of tables is TOML. */}}
+{{- define "aegis.variable" -}}
+{{- if kindIs "string" . -}}
+{{ . }}
+{{- else if not (kindIs "slice" .) -}}
+{{ toJson . }}
+{{- else if kindIs "map" (first .) -}}
+{{- $tables := list -}}
+{{- range . -}}
+{{- $pairs := list -}}
+{{- range $key, $value := . }}{{ $pairs = append $pairs (printf "%s = %s" $key (toJson $value)) }}{{ end -}}
+{{- $tables = append $tables (printf "{%s}" (join ", " $pairs)) -}}
+{{- end -}}
+[{{ join ", " $tables }}]
+{{- else -}}
+{{ join "," . }}
+{{- end -}}
+{{- end }}

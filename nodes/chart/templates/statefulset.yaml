@@ -110,7 +110,7 @@ spec:
             - {name: POD_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
             {{- range $key, $value := merge $fixed $settings }}
             {{- if not (kindIs "invalid" $value) }}
-            - {name: AEGIS_{{ upper $key }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
+            - {name: AEGIS_{{ upper $key }}, value: {{ include "aegis.variable" $value | quote }}}
             {{- end }}
             {{- end }}
             {{- range .Values.extraEnv }}
