@@ -9,7 +9,7 @@ import pytest
 
 from tools.benchmarks import page
 from tools.benchmarks.picture import plot
-from tools.benchmarks.whole import whole
+from tools.benchmarks.whole import median_of
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +38,7 @@ def test_a_cell_has_one_whole_number(run):
 def test_a_ratio_is_taken_within_each_round(run):
     rates = {"ours": [100, 600, 300], "compiled": [300, 600, 1_200], "kafka": [100, 200, 400]}
     turns = {side: [{"rate": rate} for rate in its] for side, its in rates.items()}
-    rows = {"sum": {"machine": run["scenarios"]["machine"], "turns": turns}}
+    rows = {"sum": {"machine": run["calls"]["machine"], "turns": turns}}
     cells = "| Kafka Streams on Kafka | 200 | **1.00** (0.75–3.00) | **3.00** (3.00–3.00) |"
     assert (
         "| Kafka Streams | 300 | 200 | **1.00** (0.75–3.00) |" in page.parts(run | rows)["features"]
@@ -46,34 +46,17 @@ def test_a_ratio_is_taken_within_each_round(run):
     assert f"{cells} ≥ 3; 3 |" in page.report({"fsync": rows})
 
 
-def test_a_run_with_fewer_systems_keeps_the_figures_of_the_others(run):
-    def result(**rates):
-        turns = {side: [{"rate": rate}] for side, rate in rates.items()}
-        return {"machine": run["scenarios"]["machine"], "turns": turns}
-
-    rows = run | {"batches": result(ours=100, kafka=50, nats=10)}
-    for rates in ({"ours": 700, "compiled": 800}, {"ours": 900}):
-        rows = page.with_result(rows, "batches", result(**rates, kafka=300))
-    parts = page.parts(rows)
-    assert "| Keyed batches, records/s | Kafka | 900 | 300 | **3.00** |" in parts["native"]
-    assert "| Keyed batches, records/s | NATS JetStream | 100 | 10 | **10.0** |" in parts["nats"]
-    whole_run = result(ours=1, kafka=1, nats=1)
-    assert page.with_result(rows, "batches", whole_run)["batches"] == whole_run
+def test_the_page_has_the_figures_of_one_commit(run):
+    assert len({row["machine"]["commit"] for row in run.values()}) == 1
+    assert page.with_result(run, "batches", run["calls"]).keys() == {*run, "batches"}
+    later = run["calls"] | {"machine": run["calls"]["machine"] | {"commit": "1234567"}}
+    assert page.with_result(run, "batches", later) == {"batches": later}
 
 
-@pytest.mark.parametrize(
-    ("value", "unit", "shown"),
-    [
-        (858_432.1, "records/s", (858_000, "records/s")),
-        (0.8412, "p50 ms", (841, "p50 µs")),
-        (12.24, "s", (12_200, "ms")),
-        (0.37, "s to lead again", (370, "ms to lead again")),
-        (0.87, "of its transactions/s alone", (87, "% of its transactions/s alone")),
-        (41_234, "snapshot rows/s", (41_200, "snapshot rows/s")),
-    ],
-)
-def test_figures_have_three_digits_and_no_fraction(value, unit, shown):
-    assert whole(value, unit) == shown
+@pytest.mark.parametrize(("value", "shown"), [(858_432.1, 858_000), (841.2, 841), (12.24, 12)])
+def test_figures_have_three_digits_and_no_fraction(value, shown):
+    rows = {"calls": {"turns": {"ours": [{"rate": value}]}}}
+    assert median_of(rows, "ours", "calls", "rate") == shown
 
 
 @pytest.mark.slow

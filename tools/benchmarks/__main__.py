@@ -25,7 +25,7 @@ from tools.benchmarks.counts import measure as counts
 from tools.benchmarks.rows import MAIN, ROWS, TYPED, WAITING
 from tools.benchmarks.sides import SIDES
 
-NAMES: Final = (*ROWS, *scaling.NAMES, "scenarios", "counts")
+NAMES: Final = (*ROWS, *scaling.NAMES, "counts")
 GROUPS: Final = {
     "main": [*MAIN],
     "peers": [*ROWS],
@@ -101,7 +101,7 @@ def main(
     """Measure these rows. Their systems run at once and take turns; each row is saved at its end.
 
     `peers`, the default, means all rows with other systems, and `main` the chief ones.
-    `growth` compares the cluster with itself, and `scenarios` runs those of `aegis bench`.
+    `growth` compares the cluster with itself, and `matrix` each interface with a floor.
     `typed` writes and reads models, and dicts with decimals, beside Kafka.
     `waiting` times single requests beside the last release, and `counts` counts their work.
     """

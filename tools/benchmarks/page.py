@@ -6,7 +6,6 @@ between `<!-- NAME -->` and `<!-- end of NAME -->`. `python -m tools.benchmarks.
 
 from __future__ import annotations
 
-import itertools
 import json
 import re
 import statistics
@@ -16,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 from aegis_cluster.bench.report import markdown, number
 from chaos.rolling.programs import ROOT
 from tools.benchmarks.matrix.table import table
-from tools.benchmarks.picture import BROKERS, ENCRYPTED, PLAIN, plot
-from tools.benchmarks.rows import ROWS, WAITING
+from tools.benchmarks.picture import BROKERS, plot
+from tools.benchmarks.rows import ROWS
 from tools.benchmarks.sides import (
     BUILDS,
     GATEWAY,
@@ -30,7 +29,7 @@ from tools.benchmarks.sides import (
     UNSYNCED,
 )
 from tools.benchmarks.system import RATE
-from tools.benchmarks.whole import median_of, values_of, whole
+from tools.benchmarks.whole import median_of, values_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -42,28 +41,22 @@ if TYPE_CHECKING:
     """The result of each row that was measured."""
 
 RUN: Final = ROOT / "docs/reference/benchmarks.json"
-PAGES: Final = (
-    RUN.with_suffix(".md"),
-    ROOT / "docs/internals/design/benchmarks.md",
-    ROOT / "README.md",
-)
+PAGES: Final = (RUN.with_suffix(".md"), ROOT / "README.md")
 HEADLINES: Final = {
-    "Writing, records/s": ("calls", OURS),
-    "Writing with lz4": ("lz4_calls", OURS),
-    "Reading in a consumer group": ("group_read", OURS),
-    "One acknowledged write at a time": ("one_write", OURS),
-    "Writing with confluent-kafka": ("calls", GATEWAY),
-    "Reading with confluent-kafka": ("read", GATEWAY),
+    "Writing bytes, records/s": ("calls", OURS, RATE),
+    "Reading bytes in a consumer group": ("group_read", OURS, RATE),
+    "Writing dataclasses": ("dataclasses", OURS, RATE),
+    "Reading dataclasses": ("dataclasses", OURS, "read"),
+    "Writing Pydantic models": ("pydantic", OURS, RATE),
+    "Reading Pydantic models": ("pydantic", OURS, "read"),
+    "One acknowledged write at a time": ("one_write", OURS, RATE),
+    "Writing bytes with confluent-kafka": ("calls", GATEWAY, RATE),
+    "Reading bytes with confluent-kafka": ("read", GATEWAY, RATE),
 }
-"""The README's table. By title: the row, and our side."""
+"""The README's table. By title: the row, our side and the figure."""
+SECTIONS: Final = ("native", "gateway", "encrypted", "unsynced", "features", "queues")
+"""The manual's tables of ratios."""
 LATENCY: Final = {("one_write", "p50"): "Median, µs", ("one_write", "p99"): "p99, µs"}
-CPU_ROWS: Final = ("calls", "read", "one_write")
-CPU_KINDS: Final = {
-    "client": "Client",
-    "brokers": "Three shards or brokers",
-    "gateways": "Three gateways",
-    "others": "Other processes",
-}
 COUNTS: Final = {
     "commits": "Commits",
     "syncs": "Syncs",
@@ -87,12 +80,6 @@ def _right(table: list[str], first: int, last: int = 99) -> str:
     return "\n".join([table[0], f"| {rule} |", *table[2:]])
 
 
-def _listed(heads: tuple[str, ...], rows: Sequence[tuple[str, float, str]]) -> str:
-    """A table with a name, a figure and its unit in each row."""
-    wholes = ((name, *whole(value, unit)) for name, value, unit in rows)
-    return _right(markdown(heads, [(name, f"{n:,}", unit) for name, n, unit in wholes]), 1, 1)
-
-
 def _cell(value: int) -> str:
     return f"{value:,}" if value else "–"
 
@@ -110,22 +97,11 @@ def _medians(rows: Rows, columns: Mapping[tuple[str, str], str], sides: Iterable
 def _headlines(rows: Rows) -> str:
     """Return the README's table: the default installation beside Kafka."""
     cells = []
-    for title, (row, side) in HEADLINES.items():
-        medians = (_cell(median_of(rows, system, row, RATE)) for system in (side, KAFKA))
-        rounds = (values_of(rows, system, row, RATE) for system in (side, KAFKA))
+    for title, (row, side, figure) in HEADLINES.items():
+        medians = (_cell(median_of(rows, system, row, figure)) for system in (side, KAFKA))
+        rounds = (values_of(rows, system, row, figure) for system in (side, KAFKA))
         cells.append((title, *medians, ratio(*rounds)))
     return _right(markdown(("", "Aegis Cluster", "Kafka", "Ratio (range)"), cells), first=1)
-
-
-def _cpu(rows: Rows, sides: Sequence[str]) -> str:
-    """The CPU time of a record in each kind of process."""
-    cells = []
-    for row, side in itertools.product(CPU_ROWS, sides):
-        times = [values_of(rows, side, row, f"{kind}_cpu_us") for kind in CPU_KINDS]
-        if any(times) and side not in (NATS, UNSYNCED):
-            shown = (number(statistics.median(us)) if us else "–" for us in times)
-            cells.append((f"`{row}`", SIDES[side].title, *shown))
-    return _right(markdown(("Row", "System", *CPU_KINDS.values()), cells), first=2)
 
 
 def ratio(our_values: Sequence[float], peer: Sequence[float]) -> str:
@@ -168,13 +144,11 @@ def _lines(rows: Rows, names: Iterable[str]) -> list[dict[str, str]]:
 
 def _section_of(line: Line, peer: str) -> str:
     """Return the name of the manual's table for a comparison."""
-    if not peer:
-        return "clients"
-    if line.program or peer not in BROKERS:
+    if line.program or peer not in BROKERS or peer == NATS:
         return "queues" if peer.startswith("celery") else "features"
     if peer == KAFKA:
         return "gateway" if line.own == GATEWAY else "native"
-    return {TLS: "encrypted", UNSYNCED: "unsynced", NATS: "nats"}[peer]
+    return {TLS: "encrypted", UNSYNCED: "unsynced"}[peer]
 
 
 def _is_published(name: str, line: Line, peer: str) -> bool:
@@ -191,10 +165,8 @@ def _comparisons(rows: Rows) -> dict[str, str]:
     for name, row in ROWS.items():
         pairs = [(line, peer) for line in row.lines for peer in line.peers or ("",)]
         for line, peer in pairs:
-            has_both = name in rows and {line.own, peer or line.own} <= rows[name]["turns"].keys()
-            run = rows if has_both else _earlier(rows)
-            ours = (run, line.own, name, line.figure)
-            theirs = (run, peer or line.own, name, line.divisor or line.figure)
+            ours = (rows, line.own, name, line.figure)
+            theirs = (rows, peer or line.own, name, line.divisor or line.figure)
             if values_of(*ours) and values_of(*theirs) and _is_published(name, line, peer):
                 title = row.lines[0].title if line.title.startswith("The same") else line.title
                 cells = {
@@ -208,35 +180,11 @@ def _comparisons(rows: Rows) -> dict[str, str]:
     return {name: _table(lines) for name, lines in sections.items()}
 
 
-def _earlier(rows: Rows) -> Rows:
-    """The earlier results of rows that were measured again with fewer systems."""
-    return {name: row["earlier"] for name, row in rows.items() if "earlier" in row}
-
-
 def with_result(rows: Rows, name: str, result: Mapping[str, Any]) -> Rows:
-    """Return the rows with a new result. The last one with other systems stays, for their sake."""
-    old = rows.get(name, {})
-    for candidate in (old, old.get("earlier", {})):
-        lacking = candidate.get("turns", {}).keys() - result.get("turns", {}).keys()
-        if any(not SIDES[side].build for side in lacking):
-            earlier = {key: value for key, value in candidate.items() if key != "earlier"}
-            return {**rows, name: {**result, "earlier": earlier}}
-    return {**rows, name: result}
-
-
-def _single_requests(rows: Rows) -> str:
-    """The figures of one request at a time, in both builds."""
-    lines = []
-    for name, line in ((name, line) for name, row in WAITING.items() for line in row.lines):
-        plain, compiled = ((rows, side, name, line.figure) for side in BUILDS[line.own])
-        cells = {
-            "Measurement": line.title.removesuffix(" (less is better)"),
-            "Default build": _cell(median_of(*plain)),
-            "Compiled build": _cell(median_of(*compiled)),
-            "Ratio (range)": ratio(values_of(*compiled), values_of(*plain)),
-        }
-        lines += [cells] if values_of(*plain) else []
-    return _table(lines)
+    """Return the rows with a new result. Those of other code go, so the page shows one set."""
+    commit = result["machine"]["commit"]
+    same_code = {key: row for key, row in rows.items() if row["machine"]["commit"] == commit}
+    return {**same_code, name: result}
 
 
 def _counts(rows: Rows) -> str:
@@ -253,10 +201,10 @@ def _counts(rows: Rows) -> str:
     return _table(lines)
 
 
-def _table(lines: Sequence[Mapping[str, str]], *without: str) -> str:
+def _table(lines: Sequence[Mapping[str, str]]) -> str:
     if not lines:
         return ""
-    heads = tuple(head for head in lines[0] if head not in without)
+    heads = tuple(lines[0])
     cells = [tuple(line[head] for head in heads) for line in lines]
     return _right(markdown(heads, cells), heads.index("Peer" if "Peer" in heads else heads[0]) + 1)
 
@@ -318,29 +266,14 @@ def report(results: Mapping[str, Rows]) -> str:
 
 def parts(rows: Rows) -> dict[str, str]:
     """The text of each part, by its name."""
-    report = rows["scenarios"]["report"]
-    scenarios = [
-        (f"`{o['scenario']}`: {o['title']}", o["median"], o["unit"]) for o in report["figures"]
-    ]
-    limits = [(limit["title"], limit["value"], limit["unit"]) for limit in report["limits"]]
     return {
-        "run": _runs(rows, ROWS),
+        "run": _runs(rows, rows),
+        **dict.fromkeys(SECTIONS, ""),
         **_comparisons(rows),
-        "earlier_run": _runs(_earlier(rows), ROWS),
-        "single_requests": _single_requests(rows),
         "latency": _medians(rows, LATENCY, BROKERS),
         "faults": _medians(rows, FAULTS, BROKERS),
-        "frozen": (
-            "If a leader of Aegis Cluster freezes (`SIGSTOP`), its connections stay open, and"
-            f" writes pause for {whole(rows['scenarios']['frozen_s'], 's')[0]:,} ms."
-        ),
-        "scaling": _table(_scaling(rows), "Goals"),
-        "scenarios": _listed(("scenario", "figure", "unit"), scenarios),
-        "limits": _listed(("limit", "figure", "unit"), limits),
-        "own_runs": _runs(rows, (name for name in rows if name not in ROWS)),
+        "matrix": _matrix(rows),
         "figures": _headlines(rows),
-        "cpu": _cpu(rows, PLAIN),
-        "encrypted_cpu": _cpu({**rows, **_earlier(rows)}, ENCRYPTED),
     }
 
 

@@ -97,7 +97,7 @@ MAIN: Final = {
         Line("The same, encrypted, with confluent-kafka", (TLS,), own=TLS_GATEWAY),
     )),
     "read": Row("load.read", (
-        Line("Reading one by one, records/s", _BROKERS, (1.5, 2)),
+        Line("Reading one by one, records/s", _BROKERS, (2, 2)),
         Line("The same with confluent-kafka", _KAFKAS, (1.05, 1.2), GATEWAY),
         Line("The same, encrypted", (TLS,), (1.5, 2), KEYS),
         Line("The same, encrypted, with confluent-kafka", (TLS,), own=TLS_GATEWAY),
@@ -181,6 +181,12 @@ ROWS: Final = MAIN | WAITING | TYPED | {
              divisor=f"async_{name}", program="The async client")
         for name, title in (("post", "`post`"), ("send", "`send`"), ("read", "reading in a group"))
     ), rounds=3),
+    "embedded": Row("embedded.beside_sqlite", tuple(
+        Line(f"{title}, µs (less is better)", (), (2.5, 2.5), figure=f"{prefix}publish",
+             divisor=f"{prefix}insert", program="A synced SQLite insert", less_is_better=True)
+        for prefix, title in (("", "One blocking publish, embedded"),
+                              ("busy_", "One such publish beside a busy thread"))
+    ), rounds=3),
     "large": Row("load.large", (
         Line("Batches of 1 KB records, MB/s", _BROKERS, figure="mb"),
         Line("The same with confluent-kafka", _KAFKAS, own=GATEWAY, figure="mb"),
@@ -208,7 +214,7 @@ ROWS: Final = MAIN | WAITING | TYPED | {
     "celery": Row("jobs.directory.broker", (
         Line("Celery on a directory, tasks/s", ("celery-synced",), (1, 1), DIRECTORY),
         Line("Celery on a directory, one `apply_async` at a time, calls/s", ("celery-synced",),
-             own=DIRECTORY, figure="sent"),
+             (0.6, 0.6), DIRECTORY, "sent"),
     ), "jobs.redis.broker", warm_s=None, rounds=3),
     "failover": Row("load.failover", (
         _cost("Pause after `kill -9`, ms", "killed", (KAFKA, NATS)),

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from aegis_cluster.bench import machine
-from aegis_cluster.bench.failover import pause_leader
 from aegis_cluster.bench.figures import FSYNC, less_is_better
 from aegis_cluster.bench.run import BenchPlan, run
 from aegis_cluster.bench.scenarios import GROWTH
@@ -23,7 +21,6 @@ from tools.benchmarks import (
 )
 from tools.benchmarks.later import Figure
 from tools.benchmarks.matrix import run as matrix
-from tools.benchmarks.ours import nodes_in
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -44,22 +41,11 @@ NAMES: Final = (
     "tiering",
     "matrix",
 )
-SCENARIOS: Final = (
-    "read_batches", "partitions", "exactly_once", "rebalance", "subscription",
-    "subscription_ordered", "scale", "cdc", "events", "stream",
-)  # fmt: skip
-"""Those of `aegis bench` that take a minute at most."""
 
 
 async def measure(name: str, place: Path, how: How) -> dict[str, Any]:
-    """Measure one of `NAMES`, or "scenarios", in an empty directory."""
+    """Measure one of `NAMES` in an empty directory."""
     seconds, rounds = 2 * how.seconds, how.rounds or 3
-    if name == "scenarios":
-        plan, limits = BenchPlan(seconds, 1, SCENARIOS, (FSYNC,)), machine.measure(place, 1.0)
-        report = await run(plan, limits, place, probe=cluster_status, notify=how.notify)
-        async with nodes_in(place) as stage:
-            frozen_s = sorted(await pause_leader(stage, 3))[1]
-        return {"report": report.to_json(), "frozen_s": frozen_s}
     if name == "matrix":
         return {"interfaces": await matrix.measure(place, how.seconds, rounds, how.notify)}
     if name == "later":
