@@ -5,7 +5,8 @@ written. Writers go back no further than to `FLOOR`: a node raises older data to
 it opens it. An upgraded cluster can go back to the previous release until somebody runs `aegis
 cluster finalize`, so a newer format is written only if `supports_feature` allows it.
 
-The page docs/internals/design/formats.md is made from these tables.
+Data without a version of its own, such as the state of stream processors, only gets additions
+(`FormatFeature`). docs/internals/design/backups.md#releases has the reasons for these rules.
 """
 
 from __future__ import annotations

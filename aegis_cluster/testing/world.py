@@ -58,7 +58,7 @@ FAULTS: Final = (
     GATEWAY_FAULT,
     *PARTIAL_FAULTS,
 )
-"""The cluster's random faults; docs/internals/design/simulator.md describes them."""
+"""The cluster's random faults; docs/internals/simulations.md#faults describes them."""
 
 
 class World:

@@ -1,4 +1,4 @@
-"""The record of how a topic has grown; see docs/internals/design/growth.md.
+"""The record of how a topic has grown; see docs/internals/design/topics.md#adding-partitions.
 
 When a topic gets more partitions, most keys move to another one. A *boundary* has the offset at
 which each partition ended then. The records between two boundaries are a *generation*: their keys

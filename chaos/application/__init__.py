@@ -4,5 +4,5 @@ The rule: each result equals a plain computation from the inputs, or that part h
 error whose advice, when followed, leads to the right result.
 
 The tables are in `features`, `events`, `advice` and `known`;
-see docs/internals/design/application.md.
+see docs/internals/simulations.md#the-whole-application.
 """

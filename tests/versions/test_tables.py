@@ -1,4 +1,4 @@
-"""`aegis_cluster.versions` has every format version, and the compatibility page shows them."""
+"""`aegis_cluster.versions` has every format version."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import pytest
 
 import aegis_cluster
 from aegis_cluster import versions
-from tests.versions.page import PAGE, renewed
 
 PACKAGE = Path(aegis_cluster.__file__).parent
 OTHERS = {
@@ -44,11 +43,6 @@ def test_format_versions_are_defined_in_one_place() -> None:
     assert set(numbered()) <= OTHERS.keys() | {"node/view/replica.py"}, (
         "name the format in aegis_cluster/versions.py, and take its version from there"
     )
-
-
-def test_the_compatibility_page_has_the_current_tables() -> None:
-    page = PAGE.read_text(encoding="utf-8")
-    assert page == renewed(page), "run: python -m tests.versions.page"
 
 
 @pytest.mark.parametrize("format_", versions.FORMATS, ids=lambda format_: format_.name)

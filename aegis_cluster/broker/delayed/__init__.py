@@ -1,4 +1,4 @@
-"""Delayed messages; see docs/internals/design/later.md.
+"""Delayed messages; see docs/internals/design/topics.md#delayed-messages.
 
     client ──▶ a partition of `__later+` ──index──▶ timetable ──due──▶ outbox batch ──▶ the topic
 

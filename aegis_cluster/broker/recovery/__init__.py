@@ -1,1 +1,1 @@
-"""A shard's part in the recovery from a lost majority; see docs/internals/design/recovery.md."""
+"""A shard's part in the recovery from a lost majority; see docs/internals/design/cluster.md."""

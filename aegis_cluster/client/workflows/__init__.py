@@ -1,4 +1,4 @@
-"""Runs workflows: tasks with durable steps; see docs/internals/design/workflows.md.
+"""Runs workflows: tasks with durable steps; see docs/internals/design/tasks.md#workflows.
 
 - `replay`: answers the `calls` of a workflow with the events of its `history`, one at a time.
   `upgrades` orders those of release 0.7.

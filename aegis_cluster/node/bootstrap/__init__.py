@@ -1,1 +1,1 @@
-"""How nodes with empty disks become a cluster; see docs/internals/design/bootstrap.md."""
+"""How nodes with empty disks become a cluster; see docs/internals/design/cluster.md."""

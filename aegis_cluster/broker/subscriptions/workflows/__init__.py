@@ -1,4 +1,4 @@
-"""Workflows: tasks with durable steps; see docs/internals/design/workflows.md.
+"""Workflows: tasks with durable steps; see docs/internals/design/tasks.md#workflows.
 
 Without I/O:
 
