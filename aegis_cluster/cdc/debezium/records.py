@@ -5,6 +5,11 @@
 With schemas, key and envelope are each in `{"schema": …, "payload": …}`, as Kafka Connect's JSON
 converter writes them. An old row has all columns, even if the database sent only the key. The other
 columns are null, or have an empty value if they are declared NOT NULL.
+
+Dates are days since 1970 and intervals microseconds, or null if infinite. Times without a zone are
+microseconds, or milliseconds up to precision 3, and those with a zone ISO 8601 in UTC. As in
+Debezium, a large BIGINT UNSIGNED wraps, and an invalid date is null, or 0 if it is NOT NULL. Unlike
+there, MySQL's JSON has extra spaces, its `thread` is null, and MariaDB's `connector` is `mysql`.
 """
 
 from __future__ import annotations
