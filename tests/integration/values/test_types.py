@@ -52,7 +52,7 @@ def test_values_and_their_texts_stay_apart_in_any_mixture(value):
 
 
 def test_the_manual_has_the_table():
-    page = (Path(__file__).parents[3] / "docs/reference/serialization.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/guides/serialization.md").read_text()
     for row, value in zip(TYPES.values(), VALUES, strict=False):
         assert f'| `{row.kind.__name__}` | `{row.name}` | `"{text_of(value)}"`' in page
 
