@@ -38,42 +38,42 @@ NOT_OFFERED: Final = (
     "Kafka Streams' `group.protocol=streams`, configs of groups other than share groups, and"
     " follower fetching.",
     "Unclean leader election, moves between log directories, and dynamic broker configs, apart"
-    " from the throttle of partition reassignment.",
+    " from the reassignment throttle.",
     "Transactions with two-phase commits (KIP-939), and the feature `metadata.version`.",
     "Delegation tokens, telemetry, and records in the formats before Kafka 0.11.",
-    "DescribeTopicPartitions, and so kafka-python's `describe_topic_partitions`. Use"
+    "DescribeTopicPartitions, and therefore kafka-python's `describe_topic_partitions`. Use"
     " `describe_topics`.",
-    "ListConfigResources. From the requests on offer, kafka-python infers the broker version 3.8.",
+    "ListConfigResources. As a result, kafka-python infers the broker version 3.8.",
     "Plugins for [tiered storage](../operations/tiered-storage.md#kafka-clients), which is built"
     " in, and `kafka-get-offsets --time earliest-pending-upload`.",
     "`kafka-metadata-quorum`, `kafka-transactions abort` (use `aegis txn`) and its"
     " `--transactional-id-pattern`.",
-    "Versions of requests that Kafka 4 has dropped, such as CreateTopics 1 of Faust with aiokafka"
+    "Request versions that Kafka 4 has dropped, such as CreateTopics 1 from Faust with aiokafka"
     " 0.12. The client sees only a closed connection; the node's log has the reason.",
 )
 
 _RECORDS: Final = (
     Difference(
         "`acks=1`",
-        "Waits for a majority of the replicas, like every write. So no leader ever lacks a record"
-        " that was acknowledged.",
-        "Waits for the leader alone.",
+        "Waits for a majority of the replicas, like every write, so a failover never loses an"
+        " acknowledged record.",
+        "Waits only for the leader.",
     ),
     Difference(
-        "batches in flight behind one that has failed for a passing reason",
-        "Fail with a retriable code, too. Without idempotence, the connection is then closed,"
-        " unless the partition has moved or the client repeats just that batch.",
-        "`OUT_OF_ORDER_SEQUENCE_NUMBER`. Without idempotence, they may overtake it.",
+        "batches in flight behind a batch that failed with a transient error",
+        "They also fail with a retriable code. Without idempotence, the connection is then"
+        " closed, unless the partition has moved or the client retries only that batch.",
+        "`OUT_OF_ORDER_SEQUENCE_NUMBER`. Without idempotence, they may overtake the failed batch.",
     ),
     Difference(
-        "other records under the sequence numbers of a stored batch",
+        "different records with the sequence numbers of a stored batch",
         "`OUT_OF_ORDER_SEQUENCE_NUMBER`, unless retention or compaction has removed that batch.",
-        "Acknowledged, and not stored.",
+        "Acknowledged but not stored.",
     ),
     Difference(
-        "a producer that a partition does not know, with a sequence above 0",
-        "After the partition's first term, it is accepted once it repeats the batch.",
-        "Accepted at once, even ahead of its first batch.",
+        "an unknown producer with a non-zero sequence number",
+        "After a leader change, the batch is rejected once and accepted on retry.",
+        "Accepted immediately, even ahead of the producer's first batch.",
     ),
     Difference(
         "records that cannot be decoded",
@@ -87,17 +87,17 @@ _RECORDS: Final = (
         "Stored.",
     ),
     Difference(
-        "a client's batch that is marked as having append times",
-        "Stored without the mark.",
+        "a produced batch with the `LogAppendTime` flag",
+        "Stored without the flag.",
         "Sometimes `INVALID_TIMESTAMP`.",
         _code(r"produce a batch with the bit of append times.*", "NONE", "INVALID_TIMESTAMP"),
         parts=True,
     ),
     Difference(
-        "an idempotent producer repeats a batch",
-        "Also older ones than its last five are recognised. The answer has an append time only with"
-        " `LogAppendTime`.",
-        "Only the last five. The answer has the batch's largest timestamp.",
+        "an idempotent producer resends a batch",
+        "Batches older than the last five are also recognized. The response has an append time"
+        " only with `LogAppendTime`.",
+        "Only the last five are recognized. The response has the batch's largest timestamp.",
         _any(
             r"produce a repeat .*: /has_append_time is False here, True in Kafka",
             _code(r"produce a repeat from ([5-9]|\d\d) .*", "NONE", "OUT_OF_ORDER_SEQUENCE_NUMBER"),
@@ -106,25 +106,26 @@ _RECORDS: Final = (
     ),
     Difference(
         "the last stable offset in a fetch with `read_uncommitted`",
-        "The high watermark. ListOffsets and fetches with `read_committed` have the real one.",
-        "The real one.",
+        "The high watermark. ListOffsets and fetches with `read_committed` return the actual"
+        " value.",
+        "The actual value.",
         r"(fetch .*'committed': False.*|wait for compaction): /stable is \d+ here, \d+ in Kafka",
     ),
     Difference(
         "batches that compaction has emptied",
         "Never sent.",
-        "The last one of each producer is sent.",
+        "Each producer's last batch is sent.",
         r".*: /answers_of_empty_batches is 0 here, \d+ in Kafka",
     ),
     Difference(
-        "the offset for a time",
-        "Always that of a record.",
-        "Can be that of a transaction's marker.",
+        "the offset for a timestamp",
+        "Always points to a record.",
+        "Can point to a transaction marker.",
     ),
     Difference(
         "a request with several errors",
-        "Gets the code of one of them.",
-        "May name another one.",
+        "Returns the code of one of the errors.",
+        "May return a different code.",
         _any(
             _code(
                 r"produce a batch with .*, codec zstd, version [3-6]",
@@ -140,37 +141,37 @@ _RECORDS: Final = (
 _TOPICS: Final = (
     Difference(
         "an auto-created topic",
-        "Gets 1 partition and up to 3 replicas. `aegis kafka up --no-create-topics` and"
-        " `--partitions 12` change that, as do the [settings](configuration.md).",
+        "Gets 1 partition and up to 3 replicas. Change this with the `aegis kafka up` options"
+        " `--no-create-topics` and `--partitions`, or in the [settings](configuration.md).",
         "Gets 1 partition and 1 replica.",
     ),
     Difference(
         "manual replica assignment",
-        "Only gives their number; the cluster places them.",
-        "Places them.",
+        "Sets only the number of replicas. The cluster places them.",
+        "Places the replicas.",
     ),
     Difference(
-        "names that begin with `__`",
-        "Only Kafka clients create them, such as Debezium's heartbeat topic; others use them like"
-        " any other. Those of the cluster's own topics and of Kafka's are reserved.",
+        "topic names that begin with `__`",
+        "Only Kafka clients can create such topics, but all clients can use them. The names of"
+        " the cluster's and Kafka's internal topics are reserved.",
         "Ordinary names.",
     ),
     Difference(
         "`__consumer_offsets`",
-        "Is listed with the leaders that coordinate the groups. It appears empty, and cannot be"
-        " written or changed.",
-        "Has the offsets.",
+        "Is listed with the group coordinators as its leaders, but appears empty and is read-only.",
+        "Holds the offsets.",
     ),
     Difference(
         "`_schemas`",
-        "Belongs to the [registry](http.md): it has one partition, keeps all its records, and"
+        "Belongs to the [registry](http.md). It has one partition, keeps all its records and"
         " cannot be deleted.",
         "An ordinary topic.",
     ),
     Difference(
         "in-sync replicas in metadata",
-        "For all topics, about 2 s old at most. For named ones, those of an earlier request, or"
-        " after 30 s without any, the replicas whose nodes are up.",
+        "At most about 2 s old in a request for all topics. A request for named topics gets the"
+        " result of an earlier request or, after 30 s without one, the replicas whose nodes are"
+        " up.",
         "The controller's list.",
     ),
 )
@@ -178,38 +179,38 @@ _TOPICS: Final = (
 _CONFIGS: Final = (
     Difference(
         "`max.message.bytes`",
-        "More than 8 MB counts as 8 MB. For the native client, it limits one message.",
+        "Capped at 8 MB. For the native client, it limits a single message.",
         "Any size.",
     ),
     Difference(
         "`compression.type`",
-        "The default of native producers. Batches keep their producer's codec.",
-        "The broker compresses batches again.",
+        "Sets the default for native producers. Batches keep their producer's codec.",
+        "The broker recompresses batches.",
     ),
     Difference(
         "`segment.ms`, `segment.bytes`, `max.compaction.lag.ms`, `min.cleanable.dirty.ratio`",
-        "A partition is compacted after 8 MB or an hour, also without another write; these can only"
-        " make that sooner. A segment lasts at least a second or 1 MB, and a partition with 500"
-        " gets no more short ones.",
+        "A partition is compacted after 8 MB or an hour, even without another write, and these"
+        " configs can only make that sooner. A segment spans at least a second or 1 MB, and a"
+        " partition with 500 segments gets no more short segments.",
         "After 1 GB or a week, and `segment.ms` waits for the next write.",
     ),
     Difference(
-        "`min.insync.replicas`, and others that tune Kafka's files and replicas",
-        "Stored and described, without effect. Some values that Kafka rejects are taken, also of"
-        " `segment.bytes`.",
+        "`min.insync.replicas` and other configs that tune Kafka's files and replicas",
+        "Stored and described, but have no effect. Some values that Kafka rejects are accepted,"
+        " including values of `segment.bytes`.",
         "Take effect.",
         _code(rf"{_CONFIGURE}(segment.bytes|compression.gzip.level).*", "NONE", "INVALID_CONFIG"),
         parts=True,
     ),
     Difference(
         "an empty item in a list",
-        "Is left out.",
-        "Is rejected.",
+        "Ignored.",
+        "Rejected.",
         _code(r"append \S+ ''", "NONE", "INVALID_CONFIG"),
     ),
     Difference(
         "configs that Kafka 4 has dropped, such as `message.format.version`",
-        "Stored and described, for older clients.",
+        "Stored and described for older clients.",
         "Unknown.",
         r"describe configs: /message\.(downconversion.enable|format.version"
         r"|timestamp.difference.max.ms) is default here, absent in Kafka",
@@ -219,7 +220,7 @@ _CONFIGS: Final = (
 _GROUPS: Final = (
     Difference(
         "committed offsets",
-        "Expire only if the nodes have a `group_retention`, with their whole group.",
+        "Expire with their whole group, and only if the nodes set `group_retention`.",
         "Expire after a week without members.",
     ),
     Difference(
@@ -231,7 +232,7 @@ _GROUPS: Final = (
     ),
     Difference(
         "a member's request to a group that does not exist",
-        "`UNKNOWN_MEMBER_ID`, at which clients join again.",
+        "`UNKNOWN_MEMBER_ID`, which makes clients rejoin.",
         "`GROUP_ID_NOT_FOUND` or `ILLEGAL_GENERATION`.",
         _code(
             r"commit .* as a (stranger|former member).*|stranger leaves"
@@ -241,59 +242,58 @@ _GROUPS: Final = (
         ),
     ),
     Difference(
-        "a commit from outside of a new group that stores no offset",
-        "Leaves no group.",
+        "a non-member's commit to a new group that stores no offset",
+        "Does not create the group.",
         "Creates the group.",
     ),
     Difference(
-        "kinds of members",
-        "One at a time: classic ones, those of KIP-848, or native clients. The next kind"
-        " continues with the offsets.",
-        "Classic ones and those of KIP-848 can mix.",
+        "mixed group protocols",
+        "A group has classic, KIP-848 or native members, one kind at a time. Its offsets carry"
+        " over to the next kind.",
+        "Classic and KIP-848 members can mix.",
     ),
     Difference(
-        "a topic that is deleted and created again",
-        "With KIP-848, librdkafka begins again by `auto.offset.reset`: its old offsets cannot be"
-        " committed, and a broker that has served it the old topic holds the new one back for 3 s.",
+        "a topic that is deleted and recreated",
+        "With KIP-848, librdkafka restarts according to `auto.offset.reset`. Its old offsets"
+        " cannot be committed, and a broker that served it the old topic withholds the new topic"
+        " for 3 s.",
         "librdkafka resumes at its old offsets, as it does here with the classic protocol.",
     ),
     Difference(
-        "DescribeGroups for a group of KIP-848",
-        "Lists its members in the classic form. `describeGroups` of @platformatic/kafka 1.35"
-        " crashes on that; 2.12 does not.",
-        "`Dead`, or `GROUP_ID_NOT_FOUND`.",
+        "DescribeGroups for a KIP-848 group",
+        "Lists the members in the classic form. This crashes `describeGroups` in"
+        " @platformatic/kafka 1.35, but not in 2.12.",
+        "`Dead` or `GROUP_ID_NOT_FOUND`.",
     ),
     Difference("a classic member's session timeout", "1 s to an hour.", "6 s to 30 minutes."),
+    Difference("the initial rebalance delay", "0.5 s (`kafka_first_join`).", "3 s."),
     Difference(
-        "the wait of an empty group for more members", "0.5 s (`kafka_first_join`).", "3 s."
-    ),
-    Difference(
-        "the heartbeat interval of KIP-848",
+        "the KIP-848 heartbeat interval",
         "1 s, and 0.2 s while a member waits for partitions.",
         "5 s.",
     ),
     Difference(
-        "KIP-848",
-        r"A session lasts 45 s, and patterns have no `\p{…}` and `\Q…\E`.",
-        "The session can be configured, and patterns are those of RE2.",
+        "KIP-848 sessions and patterns",
+        r"A session lasts 45 s. Patterns do not support `\p{…}` or `\Q…\E`.",
+        "The session timeout is configurable, and patterns use RE2.",
     ),
 )
 
 _SHARE_GROUPS: Final = (
     Difference(
         "a change of `share.isolation.level`",
-        "Holds for all records that are written after its answer. Members may see open"
-        " transactions up to 2 s late.",
-        "Holds once the broker has learned of it.",
+        "Applies to all records written after the response. Members may see open transactions up"
+        " to 2 s late.",
+        "Applies once the broker has learned of the change.",
     ),
     Difference(
         "assignments",
         "Each member gets all partitions of its topics.",
-        "Each gets some.",
+        "Each member gets some partitions.",
     ),
     Difference(
-        "a record that has used up its deliveries",
-        "Its last delivery is alone in its fetch. Then it is parked, until `aegis queue replay`.",
+        "a record that reaches its delivery limit",
+        "Is fetched alone on its last delivery, and then parked until `aegis queue replay`.",
         "Is dropped.",
     ),
     Difference(
@@ -305,12 +305,12 @@ _SHARE_GROUPS: Final = (
     Difference(
         "`share.heartbeat.interval.ms`, `share.session.timeout.ms`,"
         " `share.partition.max.record.locks`",
-        "Stored and described, without effect.",
+        "Stored and described, but have no effect.",
         "Take effect.",
     ),
     Difference(
-        "the leader in the answer to a fetch or an acknowledgement",
-        "Always -1, so a client asks for metadata when a leader has changed.",
+        "the leader in a fetch or acknowledgement response",
+        "Always -1, so a client requests metadata after a leader change.",
         "The new leader, or else 0.",
         r"Share(Fetch|Acknowledge) \d+ with .*/current_leader/leader_(id|epoch) is -1 here, 0 in"
         r" Kafka",
@@ -319,44 +319,44 @@ _SHARE_GROUPS: Final = (
 
 _TRANSACTIONS: Final = (
     Difference(
-        "a commit after an abort, in the second protocol",
-        "`PRODUCER_FENCED`, since the transaction's timeout may have aborted it.",
+        "a commit after an abort, in transaction protocol 2",
+        "`PRODUCER_FENCED`, because the transaction may have timed out.",
         "`INVALID_TXN_STATE`.",
         _code(r".*protocol 2: commit as a repeat.*", "PRODUCER_FENCED", "INVALID_TXN_STATE"),
     ),
     Difference(
-        "a commit of the second protocol that is repeated in the first, as Flink does",
+        "a protocol 2 commit that is retried with protocol 1, as Flink does",
         "Succeeds.",
         "Is fenced.",
     ),
     Difference(
-        "a request while the last transaction is still ending",
+        "a request while the previous transaction is still completing",
         "Waits.",
         "`CONCURRENT_TRANSACTIONS`.",
     ),
     Difference(
         "two open transactions with offsets for one partition",
-        "The one that commits last wins.",
-        "The one that has sent its offset last wins.",
+        "The transaction that commits last wins.",
+        "The transaction that sent its offset last wins.",
     ),
 )
 
 _RIGHTS: Final = (
     Difference(
         "enabling ACLs",
-        "A cluster with keys enforces them. Any other stores those that allow, and refuses those"
-        " that deny, until `aegis acl enable --without-keys`.",
-        "`authorizer.class.name`. Without it, calls about ACLs answer `SECURITY_DISABLED`.",
+        "A cluster with keys enforces ACLs. A cluster without keys stores allow rules and rejects"
+        " deny rules until `aegis acl enable --without-keys`.",
+        "Needs `authorizer.class.name`. Without it, ACL calls return `SECURITY_DISABLED`.",
     ),
     Difference(
         "`super.users`, `allow.everyone.if.no.acl.found`",
-        "Write ACLs for them. A change that would lock out the last administrator gets"
+        "Use ACLs instead. A change that would lock out the last administrator gets"
         " `POLICY_VIOLATION`.",
         "Settings of each broker.",
     ),
     Difference(
         "topics that a user may not describe",
-        "Are also left out of described groups, log directories, reassignments and elections.",
+        "Are also omitted from described groups, log directories, reassignments and elections.",
         "Are named there.",
     ),
     Difference(
@@ -367,24 +367,24 @@ _RIGHTS: Final = (
         r" 'NONE', 'name': '__audit', .* here, absent in Kafka",
     ),
     Difference(
-        "a regular expression of KIP-848",
-        "Finds the topics that the member's own user may describe.",
-        "Those of the member whose heartbeat has made the group look.",
+        "a KIP-848 subscription pattern",
+        "Matches the topics that the member's own user may describe.",
+        "Uses the permissions of the member whose heartbeat triggered the lookup.",
     ),
     Difference(
-        "shorter retention, enabling compaction",
-        "Needs `Delete` on the topic too.",
+        "shortening retention or enabling compaction",
+        "Also needs `Delete` on the topic.",
         "`AlterConfigs` is enough.",
     ),
     Difference(
         "ACLs on queues and subjects",
         "Kafka's tools neither list nor delete them.",
-        "There are none.",
+        "Do not exist.",
     ),
     Difference(
-        "a user that is removed, or gets another password",
+        "a user that is removed or gets a new password",
         "Its connections are closed within 2 s.",
-        "They stay.",
+        "Its connections stay open.",
     ),
     Difference(
         "a changed ACL or quota",
@@ -396,23 +396,24 @@ _RIGHTS: Final = (
 
 _BROKERS: Final = (
     Difference(
-        "a broker that is down or cut off",
-        "Leaves the metadata after about 5 s. librdkafka is told of it for 20 more minutes, to"
-        " avoid [its bug 5511](kafka-clients.md#failures).",
+        "a broker that is down or unreachable",
+        "Leaves the metadata after about 5 s. It stays in librdkafka's metadata for 20 more"
+        " minutes to avoid [bug 5511](#failures).",
         "Leaves the metadata after 9 s.",
     ),
     Difference(
-        "a broker that finds no coordinator three times, or is cut off and knows no leader",
-        "Names another broker to librdkafka, so that it asks there, and closes its connection only"
-        " if it names an unknown topic. After 3 s of a cut, it closes the connections of other"
-        " clients that name their software (not aiokafka or KafkaJS) once it has answered, names"
-        " another broker as the controller, and answers `LEADER_NOT_AVAILABLE` for unknown topics.",
-        "Only answers.",
+        "a broker that fails three times to find a coordinator, or is isolated and knows no leader",
+        "Redirects librdkafka to another broker, and closes the connection only if the request"
+        " names an unknown topic. After 3 s of isolation, it names another broker as the"
+        " controller and returns `LEADER_NOT_AVAILABLE` for unknown topics. It then closes the"
+        " connections of other clients that report their software name, which aiokafka and KafkaJS"
+        " do not.",
+        "Only responds.",
     ),
     Difference(
         "a TLS handshake or a login that takes over 30 s",
         "The connection is closed.",
-        "It is closed after 10 idle minutes.",
+        "The connection is closed after 10 idle minutes.",
     ),
 )
 

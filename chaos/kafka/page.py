@@ -12,11 +12,11 @@ PAGE: Final = Path(__file__).resolve().parents[2] / "docs" / "reference" / "kafk
 
 
 def filled(page: str) -> str:
-    blocks = ["## Not supported", "\n".join(f"- {item}" for item in NOT_OFFERED)]
+    blocks = ["### Not supported", "\n".join(f"- {item}" for item in NOT_OFFERED)]
     for heading, differences in DIFFERENCES.items():
         rows = [f"| {row.about} | {row.here} | {row.kafka} |" for row in differences]
         table = ["|  | Aegis Cluster | Apache Kafka |", "| --- | --- | --- |", *rows]
-        blocks += [f"## {heading}", "\n".join(table)]
+        blocks += [f"### {heading}", "\n".join(table)]
     return with_parts(page, {"differences": "\n\n".join(blocks)})
 
 
