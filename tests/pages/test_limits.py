@@ -1,4 +1,4 @@
-"""The table of limits in docs/reference/limits.md matches the limits of the program."""
+"""The documented limits, and the bounds of what grows with use, match those of the program."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from aegis_cluster.broker.api.table_sizes import TABLES
 from tests.pages.blocks import ROOT
 
 PAGE = (ROOT / "docs/reference/limits.md").read_text("utf-8")
-MAXIMA, _, GROWING = PAGE.partition("## What grows with use")
-ROWS = dict(re.findall(r"^\| (?!Limit )(.+?) \| (.+?) \| .+ \|$", MAXIMA, re.MULTILINE))
+ARCHITECTURE = (ROOT / "docs/internals/architecture.md").read_text("utf-8")
+GROWING = ARCHITECTURE.partition("## What grows with use")[2].partition("\n## ")[0]
+ROWS = dict(re.findall(r"^\| (?!Limit )(.+?) \| (.+?) \| .+ \|$", PAGE, re.MULTILINE))
 BOUNDS = dict(re.findall(r"^\| (.+?) \| (.+?) \|", GROWING, re.MULTILINE))
 
 TOLD = {
@@ -21,7 +22,7 @@ TOLD = {
     "JSON nesting depth": limits.PAYLOAD_DEPTH_MAX,
     "topic name": limits.TOPIC_NAME_CHARS_MAX,
     "partitions per topic": limits.TOPIC_PARTITIONS_MAX,
-    "earlier partition counts of a topic that still has their records, in sum": (
+    "sum of a topic's previous partition counts, while their records remain": (
         limits.BOUNDARY_OFFSETS_MAX
     ),
     "replicas per partition": limits.REPLICATION_FACTOR_MAX,
@@ -35,14 +36,14 @@ TOLD = {
     "delivered but unsettled messages": limits.SUBSCRIPTION_UNSETTLED_MAX,
     "parked messages": limits.SUBSCRIPTION_PARKED_MAX,
     "consumers": limits.SUBSCRIPTION_CONSUMERS_MAX,
-    "a result": limits.TASK_VALUE_BYTES_MAX,
-    "a task with a delay, an `id` or a `unique` name": limits.TASK_VALUE_BYTES_MAX,
-    "progress": f"{limits.TASK_PROGRESS_BYTES_MAX // limits.KIB} KB",
-    "functions of a queue with metrics of their own": limits.TASK_FUNCTIONS_COUNTED_MAX,
-    "the history of a [workflow](workflows.md#limits)": limits.WORKFLOW_ENTRIES_MAX,
-    "unique names of a topic with an unfinished task": limits.TASK_UNIQUE_NAMES_MAX,
-    "tasks of a topic for which clients wait": limits.TASKS_WATCHED_MAX,
-    "tasks of a queue that run, or wait in memory for a retry": limits.SUBSCRIPTION_UNSETTLED_MAX,
+    "result size": limits.TASK_VALUE_BYTES_MAX,
+    "size of a task with a delay, `id` or `unique` name": limits.TASK_VALUE_BYTES_MAX,
+    "progress size": f"{limits.TASK_PROGRESS_BYTES_MAX // limits.KIB} KB",
+    "functions with their own metrics, per queue": limits.TASK_FUNCTIONS_COUNTED_MAX,
+    "[workflow](workflows.md#limits) history": limits.WORKFLOW_ENTRIES_MAX,
+    "unfinished unique tasks per topic": limits.TASK_UNIQUE_NAMES_MAX,
+    "awaited tasks per topic": limits.TASKS_WATCHED_MAX,
+    "running or retrying tasks per queue": limits.SUBSCRIPTION_UNSETTLED_MAX,
     "starts within the period of `rate_limit_per_key`": limits.SUBSCRIPTION_STARTS_MAX,
     "events per append": limits.EVENTS_PER_APPEND_MAX,
     "streams per append and partition": limits.STREAMS_PER_APPEND_MAX,
@@ -52,7 +53,7 @@ TOLD = {
     "shards per node": limits.SHARDS_PER_NODE_MAX,
     "public keys per directory": limits.KEYS_PER_LIST_MAX,
     "leases": limits.LEASES_MAX,
-    "monitored consumers of a topic, beside its groups": limits.REPORTS_OF_ANCHOR_MAX,
+    "monitored consumers per topic, excluding groups": limits.REPORTS_OF_ANCHOR_MAX,
 }
 
 
