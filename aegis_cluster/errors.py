@@ -222,7 +222,7 @@ class RequestTimeout(Refused):
 
 
 class ResultTimeout(RequestTimeout, TimeoutError):
-    """A task has not finished within the timeout. It goes on."""
+    """A task has not finished within the timeout. It is not cancelled."""
 
 
 class SignalTimeout(AegisError, TimeoutError):
@@ -341,7 +341,7 @@ class ProcessingFailed(AegisError):
 
 
 class TaskFailed(AegisError):
-    """A task was given up. The properties describe its last attempt."""
+    """A task has failed permanently. The properties describe its last attempt."""
 
     @property
     def error(self) -> str:

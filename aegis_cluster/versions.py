@@ -224,7 +224,7 @@ def node_too_old_error(node: str, program: str) -> UnsupportedVersion:
 def skipped(node: str, program: str) -> str:
     """Return the advice about a node that is more than one release behind this one."""
     return (
-        f"{node} runs aegis-cluster {program}, which does not run beside {PROGRAM}. Stop all nodes"
+        f"{node} runs aegis-cluster {program}, which cannot run alongside {PROGRAM}. Stop all nodes"
         f" and start them with release {name_of(NEWEST)}. Or, to upgrade one node at a time, go"
         f" through release {name_of(release_of(program) + 1)}: install that on all nodes first,"
         " then the next one."

@@ -153,4 +153,4 @@ class Supervisor(BackgroundActivity):
         while work.cancel():
             ended, _ = await asyncio.wait([work], timeout=max(self._deadline - now(), CLEANUP_S))
             if not ended:
-                log.warning("%s goes on although it was cancelled.", self.label)
+                log.warning("%s is still running although it was cancelled.", self.label)

@@ -44,7 +44,7 @@ class WorkerOptions(PersistentOptions, total=False):
 
 
 class Worker(BackgroundPart, Generic[ModelT]):
-    """A queue with its handler: `jobs = Worker("mails", "senders", send, concurrency=20)`.
+    """A queue with its handler: `jobs = Worker("emails", "senders", send, concurrency=20)`.
 
     type: that of the payloads, as in `engine.subscribe`.
     options: those of `engine.persistent_subscription` and of its `run`.

@@ -137,7 +137,7 @@ class SkipPolicy:
 
 def how_to_skip(bad: BadChange) -> str:
     """Return the sentence that ends the error about a bad change."""
-    return f'To go on without this change, start again with skip = ["{bad.id}"].'
+    return f'To continue without this change, start again with skip = ["{bad.id}"].'
 
 
 def skip_command(config: str, error: BaseException) -> str:

@@ -77,7 +77,7 @@ def require_captured(catalog: Catalog, names: Iterable[str]) -> None:
             for part in (table, *parts):
                 if part.obstacle not in ("", NOT_CHOSEN, ONLY_SIGNALS):
                     raise SourceError(
-                        f"`tables` names {name!r}, but {part.full_name} {part.obstacle}. Mend that,"
+                        f"`tables` names {name!r}, but {part.full_name} {part.obstacle}. Fix that,"
                         " or remove it from `tables`."
                     )
             if table.is_partitioned and parts and all(part.obstacle for part in parts):

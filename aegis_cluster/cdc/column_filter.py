@@ -112,7 +112,7 @@ class ColumnFilter:
             if isinstance(masks.get(normalize_case(event.source, name)), str):
                 raise SourceError(
                     f"{name!r} is part of the key of {event.source.full_name}, so masks[{name!r}]"
-                    " has to be a function that returns different texts for different values."
+                    " has to be a function that returns different strings for different values."
                 )
         return None if event.key is None else settings.masked(event.key, event.source)
 

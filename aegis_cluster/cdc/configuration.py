@@ -158,9 +158,9 @@ _TABLE_KEYS: Final[_Keys] = {
     "columns": (_are_texts, 'a list of columns: ["id", "name"]'),
     "masks": (
         lambda value: isinstance(value, dict) and all(type(item) is str for item in value.values()),
-        'a text for each column: { mail = "***" }',
+        'a string for each column: { email = "***" }',
     ),
-    "reveal": (_are_texts_or_none, 'a list of columns: ["mail"]'),
+    "reveal": (_are_texts_or_none, 'a list of columns: ["email"]'),
     "operations": (
         lambda value: _are_texts(value) and {*value} <= _OPERATIONS,
         "some of: insert, update, delete, truncate",

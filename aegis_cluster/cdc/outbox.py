@@ -190,7 +190,7 @@ class OutboxRouter(FeedPublisher):
         except RECORD_ERRORS as error:
             dead_letter = self._config.dead_letter
             if dead_letter is None:
-                hint = " To go on without such rows, name a topic: OutboxConfig(dead_letter=…)."
+                hint = " To continue without such rows, name a topic: OutboxConfig(dead_letter=…)."
                 raise self._refused(change, "The outbox's row", error, hint) from error
             origin = {"feed": self._feed, "partition": change.partition, "offset": change.offset}
             await self._make(dead_letter)

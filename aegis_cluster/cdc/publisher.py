@@ -184,7 +184,7 @@ class FeedPublisher(FeedFollower):
                 # `limits` are the offsets to commit while the merge holds fetched records back.
                 self._read = subscriber.consumer.transactional.limits or subscriber.positions
                 if merged == 1 and any(self._read):
-                    raise MemberFenced(f"Feed {self._feed} has got further partitions.")
+                    raise MemberFenced(f"Feed {self._feed} has gained partitions.")
                 if (prepared := await self._prepare(messages)) is not None:
                     await self._commit(producer, subscriber, prepared)
             self._progressed()

@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 class CDCConfig:
     """Selects the changes that a subscription returns, and their columns.
 
-    operations: the operations to return, as `Operation`s or texts such as `"insert"`; None: all
+    operations: the operations to return, as `Operation`s or strings such as `"insert"`; None: all
         four.
     include_old_values: False: old rows are None, except that a delete has its key.
     columns: the columns to return; None: all.
-    masks: for each masked column, a text or a function that replaces its values.
+    masks: for each masked column, a string or a function that replaces its values.
     reveal: for a connector, the columns to publish although it has hidden them, or although they
         are new in a table with masks. `"*"` stands for all new ones.
     where: a function that returns whether to return a change. It sees rows before `columns` and
@@ -83,11 +83,11 @@ class CDCConfig:
                 raise self._refused("operations", some)
             object.__setattr__(self, "operations", wanted)
         if not isinstance(self.masks, Mapping):
-            raise self._refused("masks", "a text or a function for each column's name")
+            raise self._refused("masks", "a string or a function for each column's name")
         for column, mask in self.masks.items():
             if not isinstance(mask, str) and not _is_plain(mask):
                 raise ConfigError(
-                    f"masks[{column!r}] = {mask!r}; allowed: a text, or a function of the value,"
+                    f"masks[{column!r}] = {mask!r}; allowed: a string, or a function of the value,"
                     " not an async one.",
                     key="masks",
                 )
@@ -178,7 +178,7 @@ def text_on_key(column: str, table: str) -> str:
     """Return the refusal of a mask that would give all rows one key."""
     return (
         f"{column!r} is part of the key of {table}, so its mask has to be a function that returns"
-        " different texts for different values."
+        " different strings for different values."
     )
 
 

@@ -92,7 +92,7 @@ class SourceOrder:
             fetched = await self._subscriber.poll(limit, timeout=POLL_TIMEOUT_S)
             self._on_fetch(fetched)
             if any(message.partition >= len(self._queues) for message in fetched):
-                raise NotReady(f"Feed {self._info.name} has got further partitions.")
+                raise NotReady(f"Feed {self._info.name} has gained partitions.")
             if len(self._queues) == 1 or not fetched:
                 return taken + fetched
             for message in fetched:
@@ -158,7 +158,7 @@ class SourceOrder:
             is_passed = max(reached) > max(ends.values())
             since = self._since[start, is_passed] = before.get((start, is_passed), now)
             if now - since >= STALL_S:
-                does = "goes on, as the connector has" if is_passed else "waits for the connector"
+                does = "continues, as the connector has" if is_passed else "waits for the connector"
                 what = f"Partition {lacking[0]} of feed {self._info.name} lacks a part of a batch."
                 self._warning.warn(does, f"{what} Its reader {does}.")
                 if is_passed:

@@ -108,7 +108,7 @@ SECTIONS: Final = {
         ),
         "kafka": (
             "nodes.kafka_commands:kafka",
-            "Run a broker for Kafka clients, or move in from Kafka.",
+            "Run a broker for Kafka clients, or migrate from Kafka.",
         ),
         "topic": (
             "topics.topic_commands:topic",
@@ -143,7 +143,7 @@ SECTIONS: Final = {
         "task": ("consumers.task_commands:task", "Enqueue, list, inspect, cancel and retry tasks."),
         "schedule": (
             "consumers.schedule_commands:schedule",
-            "List and remove the schedules of periodic jobs.",
+            "List and remove the schedules of periodic tasks.",
         ),
         "delayed": ("topics.delayed_commands:delayed", "List and cancel delayed messages."),
     },

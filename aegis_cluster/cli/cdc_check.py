@@ -26,7 +26,7 @@ _COLOURS: Final = {"problem": "red", "warning": "yellow"}
 
 @click.command()
 @click.argument("config", type=UserPath(dir_okay=False, path_type=Path))
-@click.option("--strict", is_flag=True, help="Let warnings count for the exit code, too.")
+@click.option("--strict", is_flag=True, help="Also exit with 1 for warnings.")
 @json_option
 def check(config: Path, strict: bool, as_json: bool) -> int:
     """Check whether the database that CONFIG names can be captured, and say what to do.

@@ -287,11 +287,11 @@ async def verify(
     as_json: bool,
     **options: Any,
 ) -> int:
-    """Compare the feed with the live tables, or with those named TABLES, and name what differs.
+    """Compare the feed with the live tables, or with those named TABLES, and list differences.
 
-    CONFIG is the file of the connector, which has to run somewhere. The application may go on
-    writing. The exit code is 0 if all is equal or was repaired, 3 if rows differ, and 4 if
-    something cannot be known.
+    CONFIG is the file of the connector, which has to run somewhere. The application may keep
+    writing. The exit code is 0 if all is equal or was repaired, 3 if rows differ, and 4 if the
+    result is inconclusive.
 
     \b
     Examples:

@@ -219,7 +219,7 @@ async def encrypt(engine: StreamingEngine, store: str | None) -> Output:
 
 @event.command("list")
 @click.argument("prefix", default="")
-@click.option("--after", metavar="STREAM", help="Continue behind this name.")
+@click.option("--after", metavar="STREAM", help="Continue after this name.")
 @click.option("--limit", type=click.IntRange(min=0), help="The largest number of streams to list.")
 @topic_option
 @cluster_command(with_json=False)
@@ -271,7 +271,9 @@ async def list_streams(
     default="stop",
     help="What to do with an event at which a projection fails.",
 )
-@click.option("--dead-letter", metavar="TOPIC", help="The topic for those; by default NAME.dead.")
+@click.option(
+    "--dead-letter", metavar="TOPIC", help="The topic for dead letters; by default NAME.dead."
+)
 @click.option(
     "--on-edit",
     type=click.Choice(["rebuild", "refuse"]),
@@ -315,7 +317,7 @@ def project(*, target: str, topic: str, **given: Any) -> LaunchSpec:
 @click.option("--postgres", metavar="ADDRESS", help="The PostgreSQL database, instead of a file.")
 @prints_result
 def skip(name: str, event_id: str, path: str | None, postgres: str | None) -> Output:
-    """Let the projection with this name go on without the event at which it has stopped.
+    """Skip the event at which the projection with this name has stopped.
 
     Its error names this command. Start the projection again afterwards. This needs no cluster.
 

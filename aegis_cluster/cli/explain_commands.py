@@ -53,7 +53,7 @@ async def group(engine: StreamingEngine, name: str, watch_ms: int) -> Output:
 @click.argument("name")
 @cluster_command("5s", with_engine=False)
 async def partition(name: str) -> Output:
-    """Explain whether the partition NAME, or each partition of a topic, takes writes.
+    """Explain whether the partition NAME, or each partition of a topic, accepts writes.
 
     \b
     Examples:

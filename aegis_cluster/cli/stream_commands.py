@@ -99,7 +99,7 @@ def describe(make: Any, mermaid: bool) -> None:
 @click.argument("failure_id", metavar="ID")
 @cluster_command()
 async def skip(engine: StreamingEngine, app: str, failure_id: str) -> Output:
-    """Let the application APP go on without the record or row at which it has stopped.
+    """Skip the record or row at which the application APP has stopped.
 
     Its error names this command with the ID. Start the workers again afterwards. All state stays,
     and the next failure stops them again.

@@ -45,8 +45,8 @@ def given_views(command: Callable[..., Any]) -> Callable[..., Any]:
     @click.option(
         "--dialect",
         type=click.Choice(["source", "duckdb"]),
-        help="Whose answer a view equals: the source database's own, or DuckDB's.  [default:"
-        " the one that a view is stored with, and for a new view the source's]",
+        help="The SQL dialect whose results a view matches: the source database's or DuckDB's. "
+        " [default: the one that a view is stored with, and for a new view the source's]",
     )
     @click.option(
         "--existing",
@@ -78,8 +78,8 @@ def given_views(command: Callable[..., Any]) -> Callable[..., Any]:
 def name_option(command: Callable[..., Any]) -> Callable[..., Any]:
     return click.option(
         "--name",
-        help="That of the application. Its feed is NAME-source."
-        "  [default: the file's, without .sql]",
+        help="The application's name. Its feed is NAME-source.  [default: the file's, without"
+        " .sql]",
     )(command)
 
 
@@ -175,9 +175,9 @@ async def verify(
 ) -> int:
     """Compare each view with its source's answer at the same commit, and name the rows that differ.
 
-    Give it the arguments of `aegis view run`, which has to be running. The application may go on
-    writing. The exit code is 0 if all is equal, 3 if rows differ, and 4 if something cannot be
-    known.
+    Give it the arguments of `aegis view run`, which has to be running. The application may keep
+    writing. The exit code is 0 if all is equal, 3 if rows differ, and 4 if the result is
+    inconclusive.
 
     \b
     Example:

@@ -63,15 +63,15 @@ view.add_command(reset_views)
     "--refresh",
     callback=as_seconds,
     metavar="DURATION",
-    help="How often now() and current_date move on, for the views that use them.  [default in the"
+    help="How often now() and current_date advance, for the views that use them.  [default in the"
     " source's dialect: 1m]",
 )
 @click.option(
     "--freshness",
     callback=as_seconds,
     metavar="DURATION",
-    help="Gather the changes of this time, such as 2s, and compute them together, which takes less"
-    " CPU time. `view wait` does not wait for it.",
+    help="Apply changes in batches at this interval, such as 2s, which uses less CPU. `view wait`"
+    " does not wait for it.",
 )
 @click.option(
     "--min-interval",

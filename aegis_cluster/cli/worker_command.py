@@ -27,24 +27,24 @@ def _memory(_context: click.Context, _option: click.Parameter, text: str | None)
 
 
 @click.command(cls=LongRunningCommand)
-@click.argument("target", metavar="MODULE[:JOBS]")
+@click.argument("target", metavar="MODULE[:VARIABLE]")
 @click.option(
     "--processes",
     type=click.IntRange(1, PROCESSES_MAX),
     default=1,
-    help="The number of processes. One that ends is started again.",
+    help="The number of processes. A process that exits is restarted.",
 )
 @click.option(
     "--max-jobs",
     type=click.IntRange(1, sys.maxsize),
     metavar="N",
-    help="Replace a process after this many jobs.",
+    help="Replace a process after this many tasks.",
 )
 @click.option(
     "--max-memory",
     callback=_memory,
     metavar="SIZE",
-    help="Replace a process that uses more memory, such as 500MB. It finishes its jobs first.",
+    help="Replace a process that uses more memory, such as 500MB. It finishes its tasks first.",
 )
 @long_running
 def worker(
@@ -52,16 +52,16 @@ def worker(
 ) -> LaunchSpec:
     """Run workers and other background work until Ctrl-C or SIGTERM.
 
-    JOBS is a variable of MODULE: a Worker, a list of anything that Background runs, or a function
-    that takes the engine and returns these or calls `run` itself. An async function gets an async
-    engine, a plain one a blocking engine. A module with only one TaskQueue or Worker needs no JOBS.
-    The current directory is searched first.
+    VARIABLE is a TaskQueue or Worker in MODULE, a list of anything that Background runs, or a
+    function that takes the engine and returns these or calls `run` itself. An async function gets
+    an async engine, a plain one a blocking engine. A module with only one TaskQueue or Worker needs
+    no VARIABLE. The current directory is searched first.
 
-    The first signal lets the jobs finish that have begun; a second one ends them. SIGHUP restarts
-    the processes with the present code.
+    The first signal lets running tasks finish; a second one ends them. SIGHUP restarts the
+    processes with the current code.
 
     \b
-    Example, with `jobs = Worker("mails", "senders", send)` in app.py:
+    Example, with `jobs = Worker("emails", "senders", send)` in app.py:
       aegis worker app:jobs --processes 4
     """
     from aegis_cluster.cli.programs.worker import WorkerProgram

@@ -89,7 +89,7 @@ def register_node(table: MetadataTable, info: NodeInfo) -> RegisterNode | Replac
 def removed_node_error(info: NodeInfo) -> WrongCluster:
     """The refusal of a node that has left for good."""
     return WrongCluster(
-        f"{info.name} was removed from its cluster: decommissioned, or given up by `aegis cluster"
+        f"{info.name} was removed from its cluster: decommissioned, or dropped by `aegis cluster"
         " recover`. That is final. Its machine can join as a new node, with an empty data directory"
         " and `aegis node add`.",
         removed=info.node,

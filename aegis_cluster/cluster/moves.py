@@ -161,7 +161,7 @@ def check_can_leave(
         if len(replicas) - len(down) < quorum_size(len(replicas)):
             way = (
                 f"it has no majority without {listed([name_of(table, n) for n in down])}. Start"
-                " what is down, or go on with what is left by `aegis partition recover`"
+                " what is down, or continue with what is left by `aegis partition recover`"
             )
             stuck.append((f"{topic.name}/{number}", way))
         elif log_id not in plan.leaderless:

@@ -281,7 +281,10 @@ class SharedDirectory:
         while not self._ends.wait(SERVING_S):
             succession.announce()
             if succession.has_successor():
-                log.info("This process leaves it to a better one to serve %s.", self.path)
+                log.info(
+                    "This process hands %s over to a process that is better suited to serve it.",
+                    self.path,
+                )
                 return
 
     def _note_server(self, name: str) -> None:

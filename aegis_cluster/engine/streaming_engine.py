@@ -369,7 +369,7 @@ class StreamingEngine(EngineCalls):
 
         def log_notice() -> None:
             why = cluster.refusal or f"No node answers yet at {', '.join(self._bootstrap)}."
-            log.warning("%s The engine tries for %g seconds.", why, self.request_timeout)
+            log.warning("%s The engine retries for %g seconds.", why, self.request_timeout)
 
         notice = asyncio.get_running_loop().call_later(CONNECT_NOTICE_S, log_notice)
         try:
@@ -399,7 +399,7 @@ class StreamingEngine(EngineCalls):
         """Wait until every sent message is stored or has failed, then close all connections.
         Subscriptions are closed, too.
 
-        timeout: seconds after which producers give up messages that are still in flight; default:
+        timeout: seconds after which producers fail messages that are still in flight; default:
             the engine's `request_timeout`.
 
         Raises the first failure of a producer's messages that no other call has raised.

@@ -36,7 +36,7 @@ class AggregateRoot:
     """The edits after which older snapshots are still right, as an error has named them. They
     matter where a snapshot is all that is left of a stream's first events."""
     subject: str | None = None
-    """A person whose key encrypts the snapshots, beside the subjects of the events."""
+    """A person whose key encrypts the snapshots, in addition to the subjects of the events."""
     _subjects: Collection[str] = ()
     """Those whose data it has applied."""
     _recorded: list[Event]

@@ -102,8 +102,7 @@ class Event:
         """
         if not isinstance(event_type, str) or not event_type or not is_unicode(event_type):
             raise Misuse(
-                f"Invalid event type {event_type!r}. Give a text with at least one character, and"
-                " one that UTF-8 can hold."
+                f"Invalid event type {event_type!r}. Give a non-empty string that UTF-8 can encode."
             )
         if metadata is not None and not hasattr(metadata, "keys"):
             raise Misuse(f"Invalid event metadata {metadata!r}. Give a mapping of names to values.")

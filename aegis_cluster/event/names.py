@@ -19,7 +19,7 @@ def check_stream(name: object) -> None:
     """Raise `Misuse` for a value that cannot be the name of a stream."""
     if not isinstance(name, str) or not 1 <= len(name) <= STREAM_NAME_CHARS_MAX:
         raise Misuse(
-            f"Invalid stream name {name!r:.300}. Give a text of 1 to {STREAM_NAME_CHARS_MAX}"
+            f"Invalid stream name {name!r:.300}. Give a string of 1 to {STREAM_NAME_CHARS_MAX}"
             " characters."
         )
     if name.startswith(SYSTEM_PREFIX):

@@ -103,4 +103,4 @@ class Outbox:
             if accumulator.buffer.failure is not None:
                 raise accumulator.buffer.failure
         finally:
-            await accumulator.close(TransactionAborted("The append was given up."))
+            await accumulator.close(TransactionAborted("The append was abandoned."))

@@ -472,7 +472,7 @@ class PostgresTarget(BuiltinTarget):
 
 def _outside(what: str) -> Misuse:
     return Misuse(
-        f"The projection cannot be rebuilt beside its old tables: {what}. Let `create` only create"
-        " its tables, and name them without a schema. Or empty the old tables first:"
+        f"The projection cannot be rebuilt alongside its old tables: {what}. Let `create` only"
+        " create its tables, and name them without a schema. Or empty the old tables first:"
         f" {_IN_PLACE}."
     )

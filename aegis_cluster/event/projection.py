@@ -368,7 +368,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         if status.next is None:
             raise self._continuity.loss_error(status)
         if status.reason:
-            log.info("Projection %r goes on. %s", self._projection.name, status.reason)
+            log.info("Projection %r continues. %s", self._projection.name, status.reason)
             await self._calls.retrying(self._writer.apply, [], begin, status.next)
 
     def _current_report(self) -> Report:

@@ -47,7 +47,7 @@ logger = logging.getLogger(__name__)
 
 
 class Position(NamedTuple):
-    """The next offset to read in each partition. `str` returns a text that `Position.parse` reads.
+    """The next offset to read in each partition. `Position.parse` reads what `str` returns.
 
     Partitions without an offset are read from their beginning.
     """
@@ -60,7 +60,7 @@ class Position(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Position:
-        """The position from a text that `str` has returned. Raises `Misuse`."""
+        """The position from a string that `str` has returned. Raises `Misuse`."""
         try:
             return cls.of(Checkpoint.of(text).offsets)
         except Misuse:

@@ -298,7 +298,7 @@ def _is_repeated(group: AppendGroup, written: dict[int, Appended]) -> bool:
 
 
 def _not_done(error: AegisError) -> Refused:
-    return RequestTimeout(f"The append was given up in time, and nothing is appended: {error}")
+    return RequestTimeout(f"The append was abandoned in time, and nothing is appended: {error}")
 
 
 def _partly_known() -> WrongExpectedVersion:

@@ -77,7 +77,7 @@ async def json_body(request: Request, failed: Callable[[str], Exception]) -> dic
     body = (await request.body()).removeprefix(BOM_UTF8)
     try:
         if len(body) > STRUCTURE_BYTES_MAX and _structure_bytes(body) > STRUCTURE_BYTES_MAX:
-            raise failed(f"Besides its texts, the body may have {STRUCTURE_BYTES_MAX} bytes.")
+            raise failed(f"Apart from its strings, the body may have {STRUCTURE_BYTES_MAX} bytes.")
         value = read_json(body)
     except (ValueError, RecursionError, msgspec.DecodeError) as error:
         raise failed(f"The body is not JSON: {why_not_json(body, error)}") from None

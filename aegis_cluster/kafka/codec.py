@@ -119,7 +119,7 @@ def decode(kind: type[P], version: int, data: Buffer, at: int = 0, *, tags: bool
         raise PeerViolation(f"A {kind.__name__} (version {version}) is cut off.") from error
     except UnicodeDecodeError as error:
         raise PeerViolation(
-            f"A {kind.__name__} (version {version}) has a text that is not UTF-8."
+            f"A {kind.__name__} (version {version}) has a string that is not UTF-8."
         ) from error
     return messages[0]
 

@@ -208,7 +208,7 @@ class Copier:
             f" {partition} before they were copied."
         )
         if not self._options.accept_loss:
-            raise SourceError(f"{lost} To go on without them, add --accept-loss.")
+            raise SourceError(f"{lost} To continue without them, add --accept-loss.")
         self._progress.remark(lost)
         return None
 

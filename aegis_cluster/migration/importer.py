@@ -130,7 +130,7 @@ class KafkaImport(Service):
                     await self._note_failure(error)
                     raise
                 if str(error) != self._problem:
-                    log.warning("The import waits, and goes on by itself. %s", error)
+                    log.warning("The import waits and continues automatically. %s", error)
                 self._problem = str(error)
             finally:
                 await copier.close()

@@ -41,7 +41,7 @@ class LateRecords:
         for partition, offsets in self._ranges.items():
             counts[partition.topic] += len(offsets)
         late = [
-            f"Kafka's {topic} has got {pluralize(count, 'offset')} since its cutover"
+            f"Kafka's {topic} has gained {pluralize(count, 'offset')} since its cutover"
             for topic, count in counts.items()
         ]
         if not late:
@@ -81,7 +81,7 @@ class LateRecords:
             offsets = self._ranges[partition]
             if bounds.start > offsets.start and not accepts_loss:
                 raise SourceError(
-                    f"Kafka has deleted late records of {partition}. To go on without them, add"
+                    f"Kafka has deleted late records of {partition}. To continue without them, add"
                     " --accept-loss."
                 )
             self._ranges[partition] = range(max(bounds.start, offsets.start), offsets.stop)

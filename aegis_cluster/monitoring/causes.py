@@ -22,7 +22,7 @@ _ADVICE: Final = {
     "not_asked": "Ask for it by its name, with `aegis explain consumer`.",
     "no_leader": "`aegis cluster status` shows which nodes are missing.",
     "error": "Correct the cause of its last error, and start it again.",
-    "retrying": "It tries again by itself, and continues once the cause is gone.",
+    "retrying": "It retries automatically and continues once the cause is gone.",
     "silent": "Look at that process. If you restart it, it continues where it has stopped.",
     "no_progress": (
         "Its handler or its database is slow or hangs, or it lacks CPU. Look at its process."
@@ -38,7 +38,7 @@ _DETAILED: Final = {
     "view": "group",
     "queue": "queue",
 }
-EXPIRING: Final = "The node setting `group_retention` deletes unused groups by itself."
+EXPIRING: Final = "The node setting `group_retention` deletes unused groups automatically."
 _DOWN: Final = ("stuck", "failed", "stopped")
 
 

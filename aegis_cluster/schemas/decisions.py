@@ -336,8 +336,8 @@ def delete_version(
     if not permanent and version.is_deleted:
         raise RegistryError(
             40406,
-            f"Version {version.number} of {subject!r} is deleted; permanent=true removes it for"
-            " good.",
+            f"Version {version.number} of {subject!r} is deleted; permanent=true removes it"
+            " permanently.",
         )
     _check_writable(registry, subject)
     return RegistryDecision(

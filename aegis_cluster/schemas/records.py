@@ -48,7 +48,7 @@ def version_in(value: dict[str, Any]) -> Version:
     text = value["schema"]
     kind = value.get("schemaType") or AVRO
     if not all(isinstance(value, str) for value in (subject, text, kind)):
-        raise TypeError("subject, schema and schemaType are texts")
+        raise TypeError("subject, schema and schemaType are strings")
     schema = Schema(
         text,
         kind,

@@ -94,8 +94,8 @@ class ProcessorSettings(Options):
         never another topic.
     close_after_idle: once the sources have got no record for this time, close the windows and fire
         the timers that are due by the clock minus this time. None: they wait for later records.
-    stall_timeout: a worker that takes longer than this for one batch and its commit gives up its
-        partitions, and stays out of the group for as long. None: it keeps them while it is alive.
+    stall_timeout: a worker that takes longer than this for one batch and its commit releases its
+        partitions and stays out of the group for as long. None: it keeps them while it is alive.
     standby_replicas: the number of other workers that keep a copy of each task's state up to date,
         so that the task can move without a long restore.
     state_dir: the directory for the state of tasks, which can be rebuilt from the changelogs.

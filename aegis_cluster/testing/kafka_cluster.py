@@ -89,7 +89,7 @@ class ClusterBroker:
         self._keeper.ask("pause", self.node_id)
 
     def resume(self) -> None:
-        """Let it go on. If a majority then runs, this returns when it has caught up."""
+        """Resume the broker. If a majority then runs, this returns when it has caught up."""
         self._keeper.ask("resume", self.node_id)
 
 

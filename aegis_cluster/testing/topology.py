@@ -263,7 +263,7 @@ class TopologyTestDriver:
 
     def idle(self, time: Seconds) -> None:
         """Let time pass without a record, for the processor's `close_after_idle` and a join's
-        `wait`. The clock goes on from the last `now` of `pipe`, or from the latest event time."""
+        `wait`. The clock continues from the last `now` of `pipe`, or from the latest event time."""
         time_ms = round(1000 * arguments.seconds(time, "time"))
         if any(getattr(node.spec, "wait_ms", None) for node in self._topology.nodes):
             stamps = (task.join_buffer.stamp for task in self._tasks.values() if task.join_buffer)

@@ -476,7 +476,7 @@ def encode_key(key: Key) -> tuple[bytes | None, list[Header]]:
     if isinstance(key, dict | list):
         hint = "A payload is given by its name: Message(payload=…)."
     elif (type(key).__str__, type(key).__repr__) == (object.__str__, object.__repr__):
-        hint = "Give a text that identifies it, such as its id."  # str() gives its address
+        hint = "Give a string that identifies it, such as its id."  # str() gives its address
     raise UnsupportedPayload(f"A key is str, bytes or None; this one is {have}. {hint}", have=have)
 
 

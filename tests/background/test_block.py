@@ -130,4 +130,4 @@ def test_a_function_that_swallows_its_cancellation_is_named_and_ended(place, cap
             await asyncio.sleep(1)
 
     place.run_with_engine(main)
-    assert "stubborn() goes on although it was cancelled." in caplog.messages
+    assert "stubborn() is still running although it was cancelled." in caplog.messages

@@ -61,7 +61,7 @@ def test_a_client_too_many_learns_why_and_served_when_another_has_left(caplog):
         refusal = error_from_reply(reply.code, reply.fields)
         assert isinstance(refusal, Unavailable)
         assert "LimitNOFILE" in str(refusal)
-        assert caplog.text.count("New clients are turned away") == 1
+        assert caplog.text.count("New clients are rejected") == 1
 
         peer = connect(b"peer", Listener.PEERS)
         wait_until(lambda: b"peer" in turn(), "other nodes are served")

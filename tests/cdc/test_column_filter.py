@@ -52,5 +52,5 @@ def test_a_masked_column_is_masked_in_the_key_too() -> None:
 
     assert tracked(masks={"mail": str.upper}) == b'{"mail":"A@X"}'
     assert tracked(masks={"mail": str.upper}, columns=["id"]) == b'{"mail":"A@X"}'
-    with pytest.raises(SourceError, match="different texts for different values"):
+    with pytest.raises(SourceError, match="different strings for different values"):
         tracked(masks={"mail": "***"})

@@ -80,7 +80,7 @@ def test_options_that_error_messages_suggest_can_be_set_in_the_file(tmp_path: Pa
         ('source = "sqlite:x"\ntable.users = 1', r"`cdc.table.users` is 1"),
         ('source = "sqlite:x"\n[cdc.table.u]\nmask = 1', "`cdc.table.u.mask` is unknown"),
         ('source = "sqlite:x"\n[cdc.table.u]\noperations = ["drop"]', "insert, update"),
-        ('source = "sqlite:x"\n[cdc.table.u]\nmasks = { a = 1 }', "a text for each column"),
+        ('source = "sqlite:x"\n[cdc.table.u]\nmasks = { a = 1 }', "a string for each column"),
         ('source = "sqlite:x"\n[cdc.table.u]\ncolumns = [1]', "a list of columns"),
         ('source = "sqlite:x"\n[[cdc.mirror]]', "`cdc.mirror.target` is missing"),
         ('source = "sqlite:x"\nmirror.target = "sqlite:x"', "is the source"),

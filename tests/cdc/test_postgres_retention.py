@@ -28,8 +28,8 @@ GB = 1 << 30
         (RetainedLog(4 * GB, 4 * GB, None, True), None, None),
         (RetainedLog(11 * GB, 11 * GB, None, True), None, "the server sets no limit"),
         (RetainedLog(4 * GB, 4 * GB, None, True), 10 * GB, None),
-        (RetainedLog(6 * GB, 6 * GB, None, True), 10 * GB, "at 10GB it is given up (keeps_max)"),
-        (RetainedLog(6 * GB, 6 * GB, 90 * GB, True), 10 * GB, "at 10GB it is given up (keeps_max)"),
+        (RetainedLog(6 * GB, 6 * GB, None, True), 10 * GB, "at 10GB it is dropped (keeps_max)"),
+        (RetainedLog(6 * GB, 6 * GB, 90 * GB, True), 10 * GB, "at 10GB it is dropped (keeps_max)"),
         (RetainedLog(6 * GB, 6 * GB, 2 * GB, True), 10 * GB, "at 8GB the server takes it away"),
         (RetainedLog(6 * GB, 6 * GB, -1 * GB, True), None, "at 5GB the server takes it away"),
         (RetainedLog(6 * GB, 6 * GB, 90 * GB, True), None, None),
@@ -83,7 +83,7 @@ def test_a_slot_that_keeps_more_than_keeps_max_is_dropped(
             await source.close()
         with open_transaction(shop.server, 1000):
             shop.ask(WRITE)
-            assert "at 16MB it is given up" in str(await source.tend())
+            assert "at 16MB it is dropped" in str(await source.tend())
             assert shop.ask(f"SELECT count(*) {SLOT}") == 1
             shop.ask(WRITE)
             assert await source.tend() is None

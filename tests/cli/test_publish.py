@@ -249,7 +249,7 @@ def _objects(row: str) -> list[str]:
         (
             PartlyPublished("only a part", failed=[0], unknown=[1, 2]),
             "1 not published (lines 1); 2 may or may not have been published (lines 2, 3); nothing"
-            " from line 4 on: --from-line 4 goes on there",
+            " from line 4 on: --from-line 4 resumes there",
         ),
         (KeyboardInterrupt(), "stopped; 0 records were published; of lines 1 to 3"),
     ],

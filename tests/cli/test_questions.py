@@ -68,7 +68,7 @@ DESTRUCTIVE = [
     ("delayed cancel", "{delayed}", "never arrives"),
     ("partition recover", "t", "Records from offset 3 on"),
     ("queue delete", "mails senders", "1 unfinished message and 1 parked"),
-    ("queue dismiss", "mails senders", "Give up all failed messages"),
+    ("queue dismiss", "mails senders", "Discard all failed messages"),
     ("queue purge", "mails senders", "Drop about 1 waiting message"),
     ("queue reset", "mails senders --to earliest", "forget 1 parked"),
     ("queue reset", "mails senders --to latest", "would skip up to 1 message"),

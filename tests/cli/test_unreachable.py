@@ -80,5 +80,5 @@ def test_a_stuck_shard_is_not_blamed_on_the_network(capsys):
     status["nodes"][2]["shards"][0]["stuck_ms"] = 7_000
     said = printed(capsys, status)
     assert "node-3 has a stuck shard" in said
-    assert "node-3: Shard 0 is stuck: its loop has not turned for 7 s." in said
+    assert "node-3: Shard 0 is stuck: its event loop has been blocked for 7 s." in said
     assert "cannot reach" not in said

@@ -42,4 +42,4 @@ def test_an_engine_that_waits_for_its_cluster_logs_that(
     address = f"tcp://127.0.0.1:{free_base_port()}"
     with pytest.raises(Unavailable):
         asyncio.run(enter(StreamingEngine.connect(address, request_timeout=0.5)))
-    assert f"No node answers yet at {address}. The engine tries for 0.5 seconds." in caplog.text
+    assert f"No node answers yet at {address}. The engine retries for 0.5 seconds." in caplog.text

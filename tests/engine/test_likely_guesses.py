@@ -66,7 +66,7 @@ def test_a_result_says_when_no_worker_runs(engine, monkeypatch, caplog):
         wait_until(lambda: "No worker runs" in caplog.text, "the warning is logged")
     with Background(engine, tasks):
         assert handle.result() == 4
-        with pytest.raises(ResultTimeout, match=r"it goes on\.$"):
+        with pytest.raises(ResultTimeout, match=r"it was not cancelled\.$"):
             double.using(delay="1h").enqueue_blocking(1).result(0.05)
 
 

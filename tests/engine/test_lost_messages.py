@@ -327,7 +327,7 @@ def test_the_limit_of_unsettled_messages_is_named(run, monkeypatch, caplog):
             assert (await jobs.describe()).limits == ()
 
     run(work)
-    assert caplog.text.count("put off by nack, which is the limit") == 1
+    assert caplog.text.count("delayed by nack, which is the limit") == 1
 
 
 def test_the_limit_of_looking_ahead_is_named(run, monkeypatch, caplog):

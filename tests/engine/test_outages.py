@@ -179,7 +179,7 @@ def test_a_node_that_runs_alone_says_which_ones_to_start(caplog):
         status = await cluster_status(world.bootstrap, 5)
         assert reason in status["nodes"][0]["shards"][0]["no_majority"]
         assert "No node" not in caplog.text
-        assert "between them. The engine tries for 5 seconds." in caplog.text
+        assert "between them. The engine retries for 5 seconds." in caplog.text
 
     with simulated() as world:
         world.run(main(world))

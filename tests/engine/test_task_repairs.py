@@ -432,7 +432,7 @@ def test_lists_by_state_are_complete_and_read_only_their_tasks(run, topic, monke
             assert await paged(engine, topic, "failed", forgets=True) == await ids(
                 engine, topic, "failed"
             )
-            with pytest.raises(TaskNotFound, match="cannot go on"):
+            with pytest.raises(TaskNotFound, match="cannot continue"):
                 await engine.list_tasks(topic, before=f"{topic}:none")
 
     run(main, partitions=2)

@@ -94,7 +94,7 @@ def test_bad_requests_get_an_answer(tmp_path, monkeypatch):
             "42201",
         ),
         (request("POST", "/subjects/s%00/versions", b'{"schema": "{}"}'), 422, "42208"),
-        (request("POST", "/subjects/s", b'{"a":[' + b"[]," * 2_000 + b"1]}"), 422, "its texts"),
+        (request("POST", "/subjects/s", b'{"a":[' + b"[]," * 2_000 + b"1]}"), 422, "its strings"),
         (request("POST", "/subjects/s/versions", big), 413, "too large"),
         (request("GET", "/subjects", b"", "Origin: https://evil.example"), 200, "[]"),
         (request("PUT", "/config", b'{"compatibility": "NONE"}', "Origin: null"), 403, "origin"),

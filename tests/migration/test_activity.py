@@ -157,7 +157,7 @@ async def test_records_that_reach_kafka_after_the_cutover_need_a_decision(move, 
     move.write(2, time_ms=-1)
     move.kafka.grow("orders", 1)
     move.write(1, partition=1)
-    with pytest.raises(SourceError, match="orders has got 3 offsets since its cutover"):
+    with pytest.raises(SourceError, match="orders has gained 3 offsets since its cutover"):
         await move.cut_over()
     assert len((await move.cut_over(late_records=choice)).remarks) == 1
     for options in ({}, {"late_records": "copy"}):

@@ -120,7 +120,7 @@ async def test_topics_move_one_after_another_with_their_group(move):
     move.write(2)
     result = await move.cut_over(late_records="drop")
     assert (result.opened, result.open_already) == (["refunds"], ["orders"])
-    assert "Kafka's orders has got 2 offsets since its cutover" in result.remarks[0]
+    assert "Kafka's orders has gained 2 offsets since its cutover" in result.remarks[0]
 
 
 @moving

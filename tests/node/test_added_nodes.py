@@ -79,7 +79,9 @@ def test_an_added_node_whose_directory_is_lost_keeps_its_id(tmp_path):
 def test_an_added_node_founds_no_cluster(tmp_path):
     grown(tmp_path)
     shutil.rmtree(tmp_path / "data")
-    with pytest.raises(ConfigError, match="node-4 was added to a cluster, and founds none"):
+    with pytest.raises(
+        ConfigError, match="node-4 was added to a cluster and cannot initialize one"
+    ):
         formatted(tmp_path, load_nodes(tmp_path))
 
 

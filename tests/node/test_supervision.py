@@ -73,7 +73,7 @@ def test_a_stuck_shard_is_reported_once_and_so_is_the_end_of_that() -> None:
         core.shard_checked(S0, 0, now_ms)
         core.shard_checked(S1, stuck_ms, now_ms)
     stuck, again = reports(core)
-    assert stuck.startswith("shard 1 is stuck: its loop has not turned for 2 s.")
+    assert stuck.startswith("shard 1 is stuck: its event loop has been blocked for 2 s.")
     assert again == "shard 1 works again after about 7 s"
 
 

@@ -92,7 +92,7 @@ def test_a_message_that_another_step_has_counted_needs_force(shop, replay):
     shop.process(totals(shop, counts=True))
     mended = totals(shop, as_number, counts=True)
     assert [*replay(mended)["left"]] == [
-        "counts may have got their messages already; force repeats them"
+        "counts may have received their messages already; force repeats them"
     ]
     assert replay(mended, "--force")["replayed"] == 1
     assert shop.process(mended) == {"counts": {"ann": 3}, "sum": {"ann": 6}}

@@ -95,7 +95,7 @@ def test_steps_change_only_once_the_workers_of_an_earlier_release_have_stopped(s
 @both_layouts
 def test_a_dropped_step_that_comes_back_has_none_of_its_old_state(shop, rekeyed):
     shop.process(shop.totals(rekeyed=rekeyed))
-    error = shop.refusal(shop.app().source("orders").sink("more"), "give up its state")
+    error = shop.refusal(shop.app().source("orders").sink("more"), "discard its state")
     shop.order(1)
     shop.process(shop.app(**advised(error)).source("orders").sink("more"))
     orders = shop.app().source("orders")

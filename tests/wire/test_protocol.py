@@ -334,7 +334,7 @@ REFUSED = {
     "a node that is no neighbour": (
         hello_of(1, node=3),
         PREVIOUS,
-        f"Node 3 runs aegis-cluster 0.1.0, which does not run beside {versions.PROGRAM}. Stop all"
+        f"Node 3 runs aegis-cluster 0.1.0, which cannot run alongside {versions.PROGRAM}. Stop all"
         f" nodes and start them with release 0.{NEWEST}. Or, to upgrade one node at a time, go"
         " through release 0.2:",
     ),

@@ -103,11 +103,11 @@ class _ScheduleOptions(Options):
 
 
 class Schedule(BackgroundPart):
-    """A periodic job: `Schedule("reports", "nightly", {"full": True}, cron="30 2 * * *")`.
+    """A periodic task: `Schedule("reports", "nightly", {"full": True}, cron="30 2 * * *")`.
 
     It publishes `payload` to `topic` exactly once for each tick, however many processes run it.
     The message has the time of the tick as its timestamp, and `name` in the header
-    `aegis-schedule`. List it beside the workers of `aegis worker`, or use a `Scheduler`.
+    `aegis-schedule`. List it with the workers of `aegis worker`, or use a `Scheduler`.
 
     cron: five fields, or six that begin with seconds.
     timezone: that of `cron`, such as `"Europe/Berlin"`.

@@ -109,7 +109,7 @@ class TaskFunction(Generic[P, Returned, Result]):
         sender = transaction if engine is None else engine
         if sender is not None and not hasattr(sender, "enqueue"):
             raise Misuse(
-                f"{sender!r:.60} is no engine or transaction of Aegis Cluster. For a database's"
+                f"{sender!r:.60} is not an engine or transaction of Aegis Cluster. For a database's"
                 " transaction, insert outbox_task(…).row into its outbox."
             )
         sender = self._sender if sender is None else sender

@@ -77,7 +77,7 @@ class _DurableCalls(LeasedMessage[Any]):
 
     @property
     def is_suspending(self) -> bool:
-        """Whether the workflow is only left in order to go on later. Only libraries can see that,
+        """Whether the workflow is only suspended, to continue later. Only libraries can see that,
         since no code of the application runs then."""
         workflow = self._running.workflow
         return workflow is not None and workflow.body.is_halted
@@ -105,7 +105,7 @@ class _DurableCalls(LeasedMessage[Any]):
     def changed(self, name: str) -> bool:
         """Mark an edit that adds, removes or reorders durable calls: `if job.changed("fee"):`.
 
-        Returns False where a run has gone on under the older code, and True from there on.
+        Returns False where a run has continued under the older code, and True from there on.
         """
         return self._checked(lambda workflow: workflow.replay.changed(checked_name(name)))
 
@@ -126,7 +126,7 @@ class _DurableCalls(LeasedMessage[Any]):
             )
         raise Misuse(
             "Only the code of a running workflow can make durable calls, and no other thread. For"
-            " calls beside each other, make the workflow async, and use asyncio.gather."
+            " concurrent calls, make the workflow async and use asyncio.gather."
         )
 
     def _checked(self, use: Callable[[Workflow], R]) -> R:
@@ -202,7 +202,7 @@ class TaskJob(_DurableCalls):
 
         renamed_from: its earlier names, the oldest last.
 
-        Raises the error of its last try, or a `PermanentError`.
+        Raises the error of its last attempt, or a `PermanentError`.
         """
         return self._step(name, function, args, renamed_from, kwargs)
 

@@ -287,7 +287,7 @@ class TaskQueue(Worker[Any]):
             )
         function = self._functions[name]
         if not isinstance(payload := _arguments_in(job), dict):
-            raise CorruptRecord(f"The payload for {name} is no JSON object with its arguments.")
+            raise CorruptRecord(f"The payload for {name} is not a JSON object with its arguments.")
         try:
             bound = function.signature.decode_arguments(payload, job.headers)
         except CorruptRecord as error:

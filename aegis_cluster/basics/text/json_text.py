@@ -51,7 +51,7 @@ def _check_unicode(value: Any) -> None:
     try:
         write_json(value).encode()
     except UnicodeEncodeError:
-        raise ValueError("A text has half a surrogate pair, which UTF-8 cannot hold.") from None
+        raise ValueError("A string has half a surrogate pair, which UTF-8 cannot hold.") from None
 
 
 def _refuse(name: str) -> Any:

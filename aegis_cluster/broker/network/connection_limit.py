@@ -43,7 +43,7 @@ class ConnectionLimit:
             return True
         if time.monotonic() >= self._logged_s + SAY_EVERY_S:
             self._logged_s = time.monotonic()
-            log.error("New clients are turned away. %s", self._why())
+            log.error("New clients are rejected. %s", self._why())
         return False
 
     def refusal(self) -> list[WireBuffer]:

@@ -282,7 +282,7 @@ class MemberReconciler:
 
     def _recovery_advice(self, name: str) -> str:
         if self._env.context.has_gone_back:
-            return f" go on from its older copy with `aegis partition recover {name}`."
+            return f" continue from its older copy with `aegis partition recover {name}`."
         return f" let it begin again with `aegis partition recover {name} --allow-empty`."
 
 
@@ -311,9 +311,9 @@ def _why_stuck(partition: Partition, answering: Mapping[NodeId, set[str]]) -> st
     return (
         f"{partition.name} has no leader and cannot get one: {len(gone)} of its {len(voters)}"
         f" voters came back with empty data directories (nodes {_names(gone)}), or with old copies."
-        " What this node"
-        " holds is kept. Give those nodes their old data directories back, or go on without them:"
-        f" `{_recovery_of(partition)}` says whether anything is lost by that, and asks."
+        " What this node holds is kept. Give those nodes their old data directories back, or"
+        f" continue without them: `{_recovery_of(partition)}` says whether anything is lost by"
+        " that, and asks."
     )
 
 
@@ -322,8 +322,8 @@ def _about_conflict(partition: Partition) -> str:
         f"{partition.name} has two histories. This replica has committed records, up to offset"
         f" {partition.log.end_offset}, that its leader lacks: a disk has gone back in time, and has"
         " voted while this node was away. The replica keeps its records, and is stopped."
-        f" `{_recovery_of(partition)}` goes on from it, and gives up what was written elsewhere"
-        " since. To keep that instead, stop this node, empty its disk, and then recover."
+        f" `{_recovery_of(partition)}` continues from this replica and discards what was written"
+        " elsewhere since. To keep that instead, stop this node, empty its disk, and then recover."
     )
 
 

@@ -124,7 +124,7 @@ class RecoveryRequests:
             node = min(running)
             raise Refused(
                 f"{old.nodes[node].name} runs and has a link to {env.context.name}, so it is not"
-                " given up. Nothing was changed; see that the command can reach it, too."
+                " removed. Nothing was changed; see that the command can reach it, too."
             )
         if partition is not None and not partition.replica.lacks_leader:
             raise Refused(f"The cluster has a controller again. {_AGAIN}")
@@ -164,8 +164,8 @@ class RecoveryRequests:
                 exchange.refuse(Refused(f"The cluster has changed meanwhile. {_AGAIN}"))
             else:
                 log.warning(
-                    "The cluster's metadata goes on from this node alone, as an operator has"
-                    " decided. These nodes are given up: %s.",
+                    "The cluster's metadata continues from this node alone, as an operator has"
+                    " decided. These nodes are removed: %s.",
                     ", ".join(map(str, start.given_up)) or "none",
                 )
                 if is_intact(partition):

@@ -161,8 +161,8 @@ def _take_over(partition: Partition, recovery: Recovery, markers: Sequence[Marke
     skipped = max((n - end for n in wanted if 0 <= n - end <= RECOVERY_SKIP_MAX), default=0)
     counts = [min(OFFSETS_PER_BATCH, left) for left in range(skipped, 0, -OFFSETS_PER_BATCH)]
     log.warning(
-        "%s goes on from this replica alone, as an operator has decided. It ends at offset %s, and"
-        " its next record gets offset %s.",
+        "%s continues from this replica alone, as an operator has decided. It ends at offset %s,"
+        " and its next record gets offset %s.",
         partition.name,
         end,
         end + skipped + len(markers),

@@ -73,8 +73,8 @@ class DiskSpaceGuard:
             )
         if self.others_are_full:
             raise DiskFull(
-                f"Too many replicas of {self._name} have a full disk; nothing was written. It goes"
-                " on automatically when there is room."
+                f"Too many replicas of {self._name} have a full disk; nothing was written. Writes"
+                " resume automatically when there is room."
             )
 
 

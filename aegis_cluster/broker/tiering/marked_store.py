@@ -54,8 +54,8 @@ class MarkedStore:
             found = self._archive.read(self._mark)
         if found is None or found.strip() != content:
             advice = (
-                "Check that it is mounted, and is this cluster's. If its contents are lost for"
-                f" good, create that file with the text {self._cluster_id}."
+                "Check that it is mounted, and is this cluster's. If its contents are permanently"
+                f" lost, create that file with the text {self._cluster_id}."
             )
             raise StorageFailed(f"it lacks the file {self._mark}", advice=advice)
 

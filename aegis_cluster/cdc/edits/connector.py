@@ -146,8 +146,8 @@ class ConnectorPlanner(Planner):
         is_foreign = installed.feed not in ("", identity_of(engine, self.name))
         if is_foreign or (plan.is_new and has_slot):
             text = (
-                f"{installed.database} is captured into another feed. If that is given up, run"
-                " `aegis cdc remove` with --only database."
+                f"{installed.database} is captured into another feed. If that feed is no longer"
+                " needed, run `aegis cdc remove` with --only database."
             )
             return replace(plan, refusals=(text,))
         if plan.is_new or not any(await feed_ends(engine, self.name)):
@@ -419,8 +419,8 @@ class ConnectorEdits:
             if lost := only_in_history(definition, captured, (*stored.archives, *stored.released)):
                 return (
                     f"That would delete the rows of {listed(lost)} that only the feed's history"
-                    f" has. To go on, give {min(stored.dropped.hidden)} a higher revision, and the"
-                    " accept_loss that the start then names."
+                    f" has. To continue, give {min(stored.dropped.hidden)} a higher revision, and"
+                    " the accept_loss that the start then names."
                 )
             erasure = Erasure.joined(stored.erasure, stored.dropped.hidden)
             await self._store(msgspec.structs.replace(stored, erasure=erasure, dropped=None))

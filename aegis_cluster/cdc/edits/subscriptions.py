@@ -172,9 +172,9 @@ class SubscriptionPlanner(Planner):
                 plan = replace(plan, outcome="recomputed", actions=actions, reread=None)
                 return plan, [*new.tables], True
             text = (
-                f"The subscription {self._group} has got its earlier changes under other settings:"
+                f"The subscription {self._group} received its earlier changes under other settings:"
                 f" {'; '.join(changes)}. To get them again, give its CDCConfig"
-                f" revision={before.revision + 1}. To go on from its position, give it"
+                f" revision={before.revision + 1}. To continue from its position, give it"
                 f" keep={edit!r}. If these are two subscriptions, give each its own name."
             )
             return replace(plan, refusals=(text,)), [], False

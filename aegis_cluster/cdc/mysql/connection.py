@@ -362,7 +362,7 @@ class CharacterSets:
         except import_driver().MySQLError as error:
             if error.args[0] != _INVALID_TEXT:
                 raise
-            raise ValueError(f"a text is not valid in {name}") from None
+            raise ValueError(f"a string is not valid in {name}") from None
         return converted
 
 

@@ -131,7 +131,7 @@ class MySQLSource(LogSource[MySQLReader]):
 
     def _explained(self, error: Exception) -> AegisError | None:
         if isinstance(error, LostLog):  # the next start finds the reason
-            return SourceUnavailable(f"MySQL cannot go on with its log: {error}.")
+            return SourceUnavailable(f"MySQL cannot continue with its log: {error}.")
         return wrap_error(error) if isinstance(error, import_driver().MySQLError) else None
 
 

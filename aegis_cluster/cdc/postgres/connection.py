@@ -105,11 +105,11 @@ def wrap_error(error: Any, slot: str) -> SourceError | SourceUnavailable:
         return SourceUnavailable(f"A table was renamed, altered or dropped just now: {text}.")
     # The next start finds the reason.
     if code == UNDEFINED and ("publication" in text or slot in text):
-        return SourceUnavailable(f"PostgreSQL cannot go on: {text}.")
+        return SourceUnavailable(f"PostgreSQL cannot continue: {text}.")
     if code in ("22021", "22P05"):
         return SourceError(
-            f"A text cannot be converted to UTF-8: {text}. Correct such rows, drop the slot {slot},"
-            " and start the source with on_lost_slot='snapshot'."
+            f"A string cannot be converted to UTF-8: {text}. Correct such rows, drop the slot"
+            f" {slot}, and start the source with on_lost_slot='snapshot'."
         )
     if code == "55006":
         return SourceUnavailable(f"The slot {slot} is in use: {text}")

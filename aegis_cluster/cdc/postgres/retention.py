@@ -87,7 +87,7 @@ def _too_much(slot: str, have: RetainedLog, own_max: int | None) -> str | None:
         ends = f"at {_megabytes(limit)} the server takes it away (max_slot_wal_keep_size)"
     if own_max is not None and (own_max <= limit or have.left is None):
         limit = own_max
-        ends = f"at {size_text(own_max)} it is given up (keeps_max)"
+        ends = f"at {size_text(own_max)} it is dropped (keeps_max)"
     if have.size < WARN_AT * limit:
         return None
     is_behind = have.lacking > have.size // 2
@@ -99,7 +99,7 @@ def dropped_slot_message(slot: str, have: RetainedLog) -> str:
     """Return the message about a dropped slot."""
     return (
         f"The slot {slot} kept {_megabytes(have.size)} of the server's log, which is more than"
-        " keeps_max allows, and was given up; changes are missing from the feed."
+        " keeps_max allows, and was dropped; changes are missing from the feed."
     )
 
 

@@ -232,7 +232,7 @@ class SQLiteSource(SourceThread["_Database"]):
                     f"{self._path} was locked by another process for {BUSY_TIMEOUT_S:g} s; trying"
                     " again."
                 )
-            return SourceError(f"SQLite cannot go on with {self._path}: {error}.")
+            return SourceError(f"SQLite cannot continue with {self._path}: {error}.")
         if isinstance(error, sqlite3.DatabaseError):
             return SourceError(f"SQLite cannot read {self._path}: {error}.")
         return None
@@ -298,9 +298,9 @@ class _Database:
             raise SourceError(
                 f"{self._file.name} is captured into the feed {bound} already. If that is in an"
                 " application's directory, `aegis cluster up --from DIRECTORY` takes it to a"
-                " cluster with its position. If that feed is given up, run"
-                f" `aegis cdc remove {address} --only database`, and start again. All rows are"
-                " then captured again, so an outbox may repeat messages that it has published."
+                " cluster with its position. If that feed is no longer needed, run `aegis cdc"
+                f" remove {address} --only database`, and start again. All rows are then captured"
+                " again, so an outbox may repeat messages that it has published."
             )
         return bound is None and self._has_snapshots()
 

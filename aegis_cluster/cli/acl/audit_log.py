@@ -52,9 +52,11 @@ since_option = click.option(
     default="24h",
     callback=duration,
     metavar="DURATION",
-    help="How far back.",
+    help="Only entries newer than this.",
 )
-user_option = click.option("--user", callback=user_name, metavar="NAME", help="Only this user's.")
+user_option = click.option(
+    "--user", callback=user_name, metavar="NAME", help="Only the entries of this user."
+)
 
 
 async def _entries(
@@ -87,7 +89,7 @@ async def _entries(
 @since_option
 @user_option
 @click.option(
-    "--count", type=click.IntRange(1, 10**9), default=100, help="This many of the newest."
+    "--count", type=click.IntRange(1, 10**9), default=100, help="Show this many recent entries."
 )
 @cluster_command()
 async def log(engine: StreamingEngine, since_ms: int, user: str | None, count: int) -> Output:

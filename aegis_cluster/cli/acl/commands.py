@@ -136,7 +136,7 @@ async def _read(
 async def remove(
     engine: StreamingEngine, user: str, grants: list[Grant], everything: bool
 ) -> Output:
-    """Remove the ACLs that `add` makes of the same options.
+    """Remove the ACLs that `add` creates with the same options.
 
     Removing a preset keeps the ACLs that the user's other presets need.
 
@@ -282,7 +282,7 @@ async def test(
 async def enable(engine: StreamingEngine, audit: bool, without_keys: bool) -> Output:
     """Only audit the ACLs, or enforce them again.
 
-    A cluster with keys enforces them from its founding. The command is rejected unless a user could
+    A cluster with keys enforces them from the start. The command is rejected unless a user could
     still change the ACLs afterwards.
 
     \b

@@ -149,7 +149,7 @@ def verify(location: str, wanted: str | None, as_json: bool) -> None:
     type=click.IntRange(min=1),
     required=True,
     metavar="COUNT",
-    help="How many of the newest backups of each cluster stay.",
+    help="How many of the newest backups of each cluster to keep.",
 )
 @dry_run_option
 @yes_option
@@ -179,7 +179,7 @@ def prune(location: str, keep: int, dry_run: bool, yes: bool) -> Output:
 @yes_option
 @prints_result
 def delete(location: str, number: str, dry_run: bool, yes: bool) -> Output:
-    """Remove the backup NUMBER from PLACE. All others stay whole.
+    """Remove the backup NUMBER from PLACE. The other backups remain complete.
 
     \b
     Example:

@@ -53,7 +53,9 @@ _DIRECTORY_OPTIONS: Final = (*_NODE_OPTIONS, "into", "embedded")
 @click.command()
 @click.argument("location", metavar="PLACE")
 @click.option("--backup", "wanted", metavar="NUMBER", help="Which backup.  [default: the newest]")
-@click.option("--cluster", metavar="ID", help="Whose newest backup, if PLACE has several clusters.")
+@click.option(
+    "--cluster", metavar="ID", help="The cluster to restore, if PLACE has backups of several."
+)
 @click.option(
     "--into",
     type=UserPath(file_okay=False),
@@ -99,7 +101,9 @@ _DIRECTORY_OPTIONS: Final = (*_NODE_OPTIONS, "into", "embedded")
     " --topic, the cluster's default]",
 )
 @click.option("--topic", metavar="NAME", help="Restore only this topic, into a running cluster.")
-@click.option("--as", "name", metavar="NAME", help="Its name there.  [default: its old one]")
+@click.option(
+    "--as", "name", metavar="NAME", help="The name of the restored topic.  [default: its old name]"
+)
 @click.option(
     "--rerun-tasks",
     is_flag=True,

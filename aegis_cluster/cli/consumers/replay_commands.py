@@ -117,7 +117,11 @@ def _letters_of(handle: PersistentSubscription, engine: StreamingEngine) -> Dead
 @click.argument("name")
 @_filter_options
 @_only_option
-@click.option("--count", type=click.IntRange(min=1), help="How many to show, from the first on.")
+@click.option(
+    "--count",
+    type=click.IntRange(min=1),
+    help="The most messages to show, starting with the first.",
+)
 @click.option("--traceback", "with_traceback", is_flag=True, help="Show the tracebacks, too.")
 @exact_numbers()
 @cluster_command(with_json=False)
@@ -139,7 +143,7 @@ async def dead(
 
     \b
     Example:
-      aegis queue dead mails senders --error TimeoutError --traceback
+      aegis queue dead emails senders --error TimeoutError --traceback
     """
     chosen = Filter(**options)
     handle = engine.persistent_subscription(topic, name)
@@ -215,14 +219,15 @@ async def replay(
 ) -> Output:
     """Deliver dead letters and parked messages of the queue NAME of TOPIC again.
 
-    Each goes back once, so the command may be repeated after a failure. Other readers of TOPIC do
-    not get them again, unless retention has removed a message and its letter has to be published.
+    Each is requeued once, so the command may be repeated after a failure. Other readers of TOPIC do
+    not get them again, unless retention has removed a message and its dead letter has to be
+    published.
 
     \b
     Examples:
       aegis queue replay orders billing
       aegis queue replay orders billing --message 0/1234
-      aegis queue replay mails senders --error TimeoutError --since 2h
+      aegis queue replay emails senders --error TimeoutError --since 2h
     """
     chosen = Filter(**options)
     handle = engine.persistent_subscription(topic, name)
@@ -249,14 +254,14 @@ async def replay(
 async def dismiss(
     engine: StreamingEngine, topic: str, name: str, only: str | None, yes: bool, **options: Any
 ) -> Output:
-    """Give up dead letters and parked messages of the queue NAME of TOPIC without another attempt.
+    """Discard dead letters and parked messages of the queue NAME of TOPIC without another attempt.
 
     They are no longer listed, counted or kept from retention. Tasks among them become cancelled.
 
     \b
     Examples:
       aegis queue dismiss orders billing --message 0/1234
-      aegis queue dismiss mails senders --error InvalidAddress --yes
+      aegis queue dismiss emails senders --error InvalidAddress --yes
     """
     chosen = Filter(**options)
     handle = engine.persistent_subscription(topic, name)
@@ -265,7 +270,7 @@ async def dismiss(
     await _check_named(chosen, parked, None if only == "parked" else letters, "dismiss")
     if not yes:
         which = "the chosen" if only or chosen.offsets or chosen.looks_inside else "all"
-        confirm(f"Give up {which} failed messages of the queue {name} of {topic}?")
+        confirm(f"Discard {which} failed messages of the queue {name} of {topic}?")
     count = await handle.dismiss_parked(parked)
     of_letters = 0 if only == "parked" else await letters.dismiss(chosen.wants)
     total = count + of_letters

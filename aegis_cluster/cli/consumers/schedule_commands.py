@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def schedule() -> None:
-    """List and remove the schedules of periodic jobs."""
+    """List and remove the schedules of periodic tasks."""
 
 
 @schedule.command("list")

@@ -102,14 +102,18 @@ async def describe(engine: StreamingEngine, topic: str, name: str) -> Output:
     metavar="DURATION",
     help="The visibility timeout, such as 2m.",
 )
-@click.option("--max-deliveries", metavar="N|unlimited", help="The attempts for each message.")
-@click.option("--dead-letter", metavar="TOPIC", help="For messages without a further attempt.")
+@click.option("--max-deliveries", metavar="N|unlimited", help="The most attempts per message.")
+@click.option(
+    "--dead-letter", metavar="TOPIC", help="The topic for messages with no attempts left."
+)
 @click.option("--no-dead-letter", is_flag=True, help="Park such messages instead.")
 @click.option("--strategy", type=click.Choice(["round_robin", "pinned"]), help="Load balancing.")
-@click.option("--ordered/--no-ordered", default=None, help="One message of a key at a time.")
-@click.option("--limit", metavar="N|unlimited", help="Messages in work at one time.")
+@click.option("--ordered/--no-ordered", default=None, help="Run one message per key at a time.")
+@click.option("--limit", metavar="N|unlimited", help="The most messages in progress at once.")
 @click.option("--limit-per-key", metavar="N|unlimited", help="The same for each key.")
-@click.option("--rate-limit", metavar="RATE|unlimited", help="Starts in a period, such as 100/m.")
+@click.option(
+    "--rate-limit", metavar="RATE|unlimited", help="The most deliveries per period, such as 100/m."
+)
 @click.option("--rate-limit-per-key", metavar="RATE|unlimited", help="The same for each key.")
 @click.option(
     "--result-ttl", callback=as_seconds, metavar="DURATION", help="How long results are kept."
@@ -175,7 +179,7 @@ async def pause(engine: StreamingEngine, topic: str, name: str) -> Output:
 @click.argument("name")
 @cluster_command()
 async def resume(engine: StreamingEngine, topic: str, name: str) -> Output:
-    """End the pause of the queue NAME of TOPIC.
+    """Resume the paused queue NAME of TOPIC.
 
     \b
     Example:
@@ -296,7 +300,7 @@ def _show(state: SubscriptionDescription) -> None:
         again += f"{tries if config.max_deliveries > 1 else ''} {then}."
     counts = (
         (state.held, "with consumers"),
-        (state.delayed - state.postponed, "put off by nack"),
+        (state.delayed - state.postponed, "delayed by nack"),
         (state.postponed, "postponed"),
         (state.to_bury, "on the way to the dead letters"),
         (state.parked, "parked"),

@@ -39,12 +39,16 @@ def task() -> None:
 @click.argument("topic")
 @click.argument("payload", default="null")
 @click.option("--function", metavar="NAME", help="The task of a TaskQueue to call.")
-@click.option("--key", help="The key, by which limits and turns apply.")
+@click.option("--key", help="The key for per-key limits and fair scheduling.")
 @click.option("--priority", type=click.Choice(PRIORITIES), help="Default: normal.")
-@click.option("--unique", metavar="NAME", help="Store nothing while a task with this name waits.")
-@click.option("--id", "id_", metavar="ID", help="Store nothing if TOPIC:ID is known.")
-@_duration("--delay", help="Wait so long first, such as 10m.")
-@_duration("--expires", help="Begin no attempt after this time.")
+@click.option(
+    "--unique", metavar="NAME", help="Do not enqueue if a task with this unique name is waiting."
+)
+@click.option(
+    "--id", "id_", metavar="ID", help="Do not enqueue if the task TOPIC:ID already exists."
+)
+@_duration("--delay", help="Delay the task by this time, such as 10m.")
+@_duration("--expires", help="Start no attempt after this time.")
 @cluster_command()
 async def enqueue(
     engine: StreamingEngine,
@@ -85,7 +89,7 @@ def _json_in(text: str, what: str) -> Any:
 @click.option("--state", type=click.Choice(STATES), help="Only tasks in this state.")
 @click.option("--function", metavar="NAME", help="Only the calls of this function.")
 @click.option("--count", type=click.IntRange(min=1), default=20, help="At most this many tasks.")
-@click.option("--before", metavar="ID", help="Go on after this task of the last list.")
+@click.option("--before", metavar="ID", help="Continue after this task of the previous page.")
 @cluster_command(with_json=False)
 @json_option
 async def list_command(
@@ -186,7 +190,7 @@ async def show_command(engine: StreamingEngine, task_id: str, as_json: bool) -> 
 
 @task.command()
 @click.argument("task_id", metavar="ID")
-@_duration("--wait", help="Give up after this time. Default: never.")
+@_duration("--wait", help="The longest time to wait. Default: no limit.")
 @cluster_command(with_json=False)
 @json_option
 async def result(
@@ -206,7 +210,9 @@ async def result(
 @click.argument("task_id", metavar="ID")
 @click.argument("name")
 @click.argument("value", default="null")
-@click.option("--id", "id_", metavar="KEY", help="Store nothing if a signal NAME had this key.")
+@click.option(
+    "--id", "id_", metavar="KEY", help="Do not send if a signal NAME already had this key."
+)
 @cluster_command()
 async def signal(
     engine: StreamingEngine, task_id: str, name: str, value: str, id_: str | None
@@ -288,7 +294,7 @@ async def retry(engine: StreamingEngine, task_id: str) -> Output:
 @yes_option
 @cluster_command()
 async def dismiss(engine: StreamingEngine, task_id: str, yes: bool) -> Output:
-    """Give up a failed task, which becomes cancelled. It fails for a task in another state.
+    """Discard a failed task, which becomes cancelled. It fails for a task in another state.
 
     \b
     Example:
@@ -296,7 +302,7 @@ async def dismiss(engine: StreamingEngine, task_id: str, yes: bool) -> Output:
     """
     handle = engine.task(task_id)
     if not yes:
-        confirm(f"Give up the task {task_id}? It cannot be retried afterwards.")
+        confirm(f"Discard the task {task_id}? It cannot be retried afterwards.")
     if not await handle.dismiss():
         raise await _not_failed(handle, "dismissed")
     return {"id": task_id, "dismissed": True}, f"dismissed {task_id}"

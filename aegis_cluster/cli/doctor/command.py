@@ -44,7 +44,7 @@ _COLOURS: Final = {"problem": "red", "warning": "yellow", "ok": None}
 @click.command()
 @click.argument("path", required=False, type=UserPath(exists=True, path_type=Path))
 @click.option("--all", "with_ok", is_flag=True, help="Also show the checks that found nothing.")
-@click.option("--strict", is_flag=True, help="Let warnings count for the exit code, too.")
+@click.option("--strict", is_flag=True, help="Also exit with 1 for warnings.")
 @bootstrap_option
 @timeout_option("10s")
 @json_option

@@ -70,7 +70,7 @@ _SOURCE_OPTIONS: Final = (
         "bytes_per_s",
         metavar="RATE",
         callback=_rate,
-        help="Copy at most so much, such as 20MB/s.",
+        help="Limit the copy rate, such as 20MB/s.",
     ),
     click.option(
         "--compression",
@@ -90,12 +90,12 @@ _SOURCE_OPTIONS: Final = (
         "skip_checks",
         type=click.Choice(["groups", "schemas"]),
         multiple=True,
-        help="Go on although the login may not see all groups, or records name unknown schemas.",
+        help="Continue even if the login may not see all groups, or records name unknown schemas.",
     ),
     click.option(
         "--accept-loss",
         is_flag=True,
-        help="Go on if Kafka has deleted records before they were copied.",
+        help="Continue if Kafka has deleted records before they were copied.",
     ),
 )
 
@@ -192,17 +192,18 @@ async def status(
     metavar="DURATION",
     default="6s",
     callback=duration,
-    help="For how long nobody must write or commit in Kafka.  [default: 6s]",
+    help="How long Kafka must have no writes or commits.  [default: 6s]",
 )
 @click.option(
     "--replace-offsets",
     is_flag=True,
-    help="Overwrite the offsets that a group has got here in these topics, as by a trial.",
+    help="Overwrite the offsets that a group has committed here in these topics, as in a trial"
+    " run.",
 )
 @click.option(
     "--late-records",
     type=click.Choice(["copy", "drop"]),
-    help="What to do with records that Kafka has got since an earlier cutover.",
+    help="What to do with records that Kafka has received since an earlier cutover.",
 )
 @click.option(
     "--compare-last",

@@ -234,14 +234,14 @@ def up(
     remote_storage: str | None,
     timeout_ms: int,
 ) -> Output:
-    """Start the nodes that ./nodes describes, and return when all of them serve.
+    """Start the nodes that ./nodes describes, and wait until all of them are ready.
 
     If there is no ./nodes, it is created first, and a project that `aegis init` has made moves to
-    the cluster with its data. Nodes that run already keep running. With --secure, keys are created
-    in ./nodes/keys, and ./aegis.toml makes commands and applications in this directory use them, as
-    the administrator `client`. All others need a login and rights.
+    the cluster with its data. Nodes that are already running keep running. With --secure, keys are
+    created in ./nodes/keys, and ./aegis.toml makes commands and applications in this directory use
+    them, as the administrator `client`. All others need a login and rights.
 
-    --secure, --http, --ui and --remote-storage can be added later, and stay on. Nodes that run are
+    --secure, --http, --ui and --remote-storage can be added later, and stay on. Running nodes are
     then restarted: for keys all together, and otherwise one after the other.
 
     \b
@@ -271,10 +271,10 @@ def up(
 @timeout_option("60s")
 @prints_result
 def init_command(bootstrap: str | None, timeout_ms: int) -> Output:
-    """Found a cluster of nodes that run with empty disks, and return when it serves.
+    """Initialize a cluster from running nodes with empty disks, and wait until it is ready.
 
     It waits until all `peers` answer. If any of them has a cluster, nothing changes, so it is safe
-    to repeat. Do not run it at every start: after the loss of all disks, it founds an empty
+    to repeat. Do not run it at every start: after the loss of all disks, it initializes an empty
     cluster.
 
     \b
@@ -293,8 +293,8 @@ def init_command(bootstrap: str | None, timeout_ms: int) -> Output:
     done = asyncio.run(send_request(work))
     value = {"cluster_id": done.cluster_id, "new": done.is_new, "nodes": done.nodes}
     if done.is_new:
-        return value, f"Founded the cluster {done.cluster_id}, of {join_names(done.nodes, 7)}."
-    return value, f"The cluster {done.cluster_id} exists already. Nothing was changed."
+        return value, f"Initialized the cluster {done.cluster_id} with {join_names(done.nodes, 7)}."
+    return value, f"The cluster {done.cluster_id} already exists. Nothing was changed."
 
 
 @cluster.command()
@@ -330,7 +330,7 @@ def kill(node: str) -> Output:
 @timeout_option("60s")
 @prints_result
 def restart(node: str, timeout_ms: int) -> Output:
-    """Restart NODE, and return when it serves and has caught up.
+    """Restart NODE, and wait until it is ready and has caught up.
 
     Then you can restart the next one. Clients keep working meanwhile.
 
@@ -358,7 +358,7 @@ def restart(node: str, timeout_ms: int) -> Output:
     callback=duration,
     metavar="DURATION",
     default="0s",
-    help="Like --ready, after waiting for that this long.",
+    help="Like --ready, but wait up to this long for readiness.",
 )
 @cluster_command("5s", with_engine=False, with_json=False)
 @json_option
@@ -419,7 +419,7 @@ cluster.add_command(move_commands.list_moves)
 )
 @cluster_command(with_engine=False)
 async def finalize_command(without: tuple[str, ...]) -> Output:
-    """End an upgrade: nodes can no longer go back to the previous release.
+    """Complete an upgrade: nodes can no longer go back to the previous release.
 
     Until then the cluster writes only what both releases can read. This fails while a node runs the
     older release or does not answer. A cluster with keys enforces ACLs from then on; if it did not

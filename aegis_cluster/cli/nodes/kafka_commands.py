@@ -45,7 +45,7 @@ _ANSWER_S: Final = 1.0
 
 @click.group(commands=migration.COMMANDS)
 def kafka() -> None:
-    """Run a broker for Kafka clients, or move in from Kafka."""
+    """Run a broker for Kafka clients, or migrate from Kafka."""
 
 
 @kafka.command()

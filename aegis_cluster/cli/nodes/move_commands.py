@@ -177,7 +177,7 @@ async def _change(name: str, act: NodeAction, *, dry_run: bool, wait: bool, **mo
 async def drain(node: str, cancel: bool, **options: Any) -> Output:
     """Let other nodes lead the partitions of NODE, for its maintenance. No data moves.
 
-    It stays drained, also over restarts, until `aegis node undrain`.
+    It stays drained, even across restarts, until `aegis node undrain`.
 
     \b
     Example:
@@ -208,8 +208,8 @@ async def undrain(node: str, **options: Any) -> Output:
 async def decommission(node: str, cancel: bool, **options: Any) -> Output:
     """Move all replicas off NODE, and remove it from the cluster permanently.
 
-    NODE may be dead. The cluster does the work, so it goes on if this command or a node ends. If it
-    could not end, it is rejected with the reason.
+    NODE may be dead. The cluster does the work, so it continues if this command or a node stops. A
+    decommission that could not finish is rejected with the reason.
 
     \b
     Examples:

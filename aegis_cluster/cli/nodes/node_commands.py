@@ -62,7 +62,7 @@ node.add_command(move_commands.decommission)
     metavar="HOSTS",
     help="The hosts of the cluster's first nodes, separated by commas.  [env: AEGIS_PEERS]",
 )
-@click.option("--data", metavar="DIRECTORY", help="Where it keeps its data.  [env: AEGIS_DATA]")
+@click.option("--data", metavar="DIRECTORY", help="The node's data directory.  [env: AEGIS_DATA]")
 @click.option(
     "--secret-file",
     metavar="PATH",

@@ -29,7 +29,7 @@ class WorkerProgram(Program):
 
     def __init__(self, target: str) -> None:
         super().__init__(target)
-        self.stop_note = f"{target} finishes the jobs that have begun; a second signal ends them."
+        self.stop_note = f"{target} is finishing its running tasks; a second signal ends them."
         self._loaded: Any = None
         self._blocking: sync.StreamingEngine | None = None
 

@@ -37,7 +37,9 @@ def _options(command: Command) -> Command:
             " lower number than the default has no effect.",
         ),
         click.option(
-            "--allow-empty", is_flag=True, help="Let a partition without any replica begin again."
+            "--allow-empty",
+            is_flag=True,
+            help="Restart a partition empty if it has no replica left.",
         ),
         yes_option,
         click.option("--dry-run", is_flag=True, help="Only say what would be done."),
@@ -124,7 +126,7 @@ async def _recover(
             context = click.get_current_context(silent=True)
             say(*report.as_lines(plan), err=bool(context and context.params["as_json"]))
             if not yes:
-                confirm("Are the missing replicas permanently lost? Go on without them?")
+                confirm("Are the missing replicas permanently lost? Continue without them?")
             plan = await steps.carry_out(plan, cluster.deadline(timeout), plan_again=not yes)
             _mark_given_up(plan, cluster.metadata.cluster_id)
             return report.as_json(plan, done=True), list(report.afterwards(plan))

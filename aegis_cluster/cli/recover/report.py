@@ -79,7 +79,7 @@ def as_lines(plan: RecoveryPlan) -> Iterator[str]:
             risk = (
                 consequence if any(step.choice.may_lose for step in steps) else "Nothing is lost."
             )
-            yield f"{topic} goes on in {pluralize(len(steps), 'partition')}. {risk}"
+            yield f"{topic} continues in {pluralize(len(steps), 'partition')}. {risk}"
             if empty := sum(step.is_empty for step in steps):
                 yield f"No replica is left of {empty} of them: ALL that those held is lost."
     if any(step.choice.may_lose for step in users):
@@ -108,7 +108,7 @@ def afterwards(plan: RecoveryPlan) -> Iterator[str]:
 def _about_metadata(plan: RecoveryPlan) -> Iterator[str]:
     assert plan.start is not None
     yield (
-        f"The cluster's metadata has no majority, and goes on from {_name(plan, plan.source)}."
+        f"The cluster's metadata has no majority, and continues from {_name(plan, plan.source)}."
         " Changes of topics, users and nodes that have not reached that node are lost."
     )
     if names := [plan.table.nodes[node].name for node in plan.start.given_up]:
@@ -132,7 +132,7 @@ def _about(plan: RecoveryPlan, step: RecoveryStep) -> str:
         text = f"{step.name} begins again on {node}: ALL of its records are lost."
     elif step.is_remote:
         text = (
-            f"{step.name} goes on from remote storage, on {node}. Records from offset"
+            f"{step.name} continues from remote storage, on {node}. Records from offset"
             f" {step.end_offset} on were not uploaded, and are lost if there were any."
         )
     elif choice.may_lose:
@@ -140,13 +140,13 @@ def _about(plan: RecoveryPlan, step: RecoveryStep) -> str:
         time = datetime.fromtimestamp(step.time_ms / 1000, UTC)
         when = f" (after {time:%Y-%m-%d %H:%M:%S} UTC)" if step.time_ms else ""
         text = (
-            f"{step.name} goes on from {node}. Records from offset {step.end_offset} on{when} are"
+            f"{step.name} continues from {node}. Records from offset {step.end_offset} on{when} are"
             f" lost if there were any on {missing}."
         )
     else:
         text = (
-            f"{step.name} goes on from {node}, at offset {step.end_offset}. Nothing is lost: every"
-            " commit needed a replica that is left."
+            f"{step.name} continues from {node}, at offset {step.end_offset}. Nothing is lost:"
+            " every commit needed a replica that is left."
         )
     if choice.next_offset > step.end_offset:
         text += (

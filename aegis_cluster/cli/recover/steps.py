@@ -288,6 +288,6 @@ class RecoveryRun:
         if waiting:
             raise RequestTimeout(
                 f"The recovery is decided, but {join_names(name for name, _ in waiting.values())}"
-                " had"
-                " no leader in time. The nodes go on automatically; see `aegis cluster status`."
+                " had no leader in time. The nodes continue automatically; see `aegis cluster"
+                " status`."
             )

@@ -130,7 +130,7 @@ async def remove_capture(
 @click.command("remove-mirror")
 @click.argument("target")
 @click.option("--feed", required=True, help="The feed that it copies.")
-@click.option("--schema", help="That of the mirror in PostgreSQL, if it has named one.")
+@click.option("--schema", help="The mirror's schema in PostgreSQL, if it has named one.")
 @_DROP_TABLES
 @removal_command
 async def remove_mirror(

@@ -195,7 +195,8 @@ class Parent:
         while True:
             if len(self._children) >= OVERLAP * self._count:
                 text = (
-                    "%d processes finish their last jobs. The next one starts when one has ended."
+                    "%d processes are finishing their last tasks. The next one starts when one has"
+                    " ended."
                 )
                 log.warning(text, len(self._children))
             await until(lambda: len(self._children) < OVERLAP * self._count)
@@ -244,7 +245,7 @@ class Parent:
         new = await self._start_after(old, restarts)
         await until(lambda: new.status.is_loaded, new.ended)
         if not new.status.is_loaded:
-            text = "%s cannot be loaded again, so process %d goes on with the old code."
+            text = "%s cannot be loaded again, so process %d continues with the old code."
             log.error(text, self._program.name, old.process.pid)
             old.generation = new.generation
             return old

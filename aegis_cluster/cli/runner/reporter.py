@@ -172,10 +172,10 @@ class Reporter:
         # `is_last`: no successor can start before a predecessor has ended.
         must_stay = self._board.orders.is_last and len(self.status.tracebacks) < TRACEBACKS_MAX
         if self.has_stuck_jobs and not must_stay:
-            self._leave("has a stuck job", logging.WARNING)
+            self._leave("has a stuck task", logging.WARNING)
 
     def holds_back_queues(self) -> None:
-        self._leave("holds back its queues for a job that has to run alone")
+        self._leave("holds back its queues for a task that has to run alone")
 
     def programs(self) -> list[psutil.Process]:
         """Return the subprocesses that this process has started."""

@@ -70,7 +70,7 @@ class ParentAcknowledger:
         try:
             await map_concurrently(lambda job: self._fail(job, tracebacks.get(str(job), "")), jobs)
         except AegisError as error:
-            log.warning("Jobs that have timed out wait for their ack_timeout. %s", error)
+            log.warning("Tasks that have timed out wait for their ack_timeout. %s", error)
 
     async def report_crash(
         self, how: str, queues: list[QueueLimits], jobs: list[RunningJob]

@@ -65,13 +65,15 @@ class Watchdog:
         for job, begun in self._begun.items():
             if not job.is_stuck and now - begun > job.queue.time_limit_s + BLOCKED_S:
                 limit = duration_text(round(job.queue.time_limit_s * 1000))
-                return f"does not respond, and the job {job} is beyond its time_limit of {limit}"
+                return (
+                    f"does not respond, and the task {job} has exceeded its time_limit of {limit}"
+                )
         if now - self._served_at > EXIT_S:
             return "does not exit, probably because of a thread that is not a daemon"
         if now - max(self._heard_at, self._excused_at) > (BLOCKED_S if self._begun else FROZEN_S):
             return f"has not responded for {self.silent_s:.0f} s"
         if now - max(self._not_leaving_at, self._worked_at) > LEAVE_S:
-            return "does not exit after its last job"
+            return "does not exit after its last task"
         return ""
 
     def take_due_locks(self) -> list[RunningJob]:

@@ -46,7 +46,7 @@ _out_option = click.option(
 
 @click.group()
 def keys() -> None:
-    """Create secrets, credentials and key pairs, by which nodes and clients know each other."""
+    """Create secrets, credentials and key pairs, which authenticate nodes and clients."""
 
 
 def _given_out(value: dict[str, str], field: str, out: Path | None) -> Output:

@@ -72,9 +72,14 @@ def _rate(context: click.Context, option: click.Parameter, text: str | None) -> 
 @quota.command("set")
 @_entity_options
 @click.option(
-    "--write", callback=_rate, metavar="RATE", help="Such as 1MB/s, in the whole cluster."
+    "--write",
+    callback=_rate,
+    metavar="RATE",
+    help="The write limit for the whole cluster, such as 1MB/s.",
 )
-@click.option("--read", callback=_rate, metavar="RATE", help="The same for reading.")
+@click.option(
+    "--read", callback=_rate, metavar="RATE", help="The read limit for the whole cluster."
+)
 @cluster_command()
 async def set_command(
     engine: StreamingEngine, entity: Entity, write: int | None, read: int | None
@@ -129,7 +134,7 @@ async def remove(engine: StreamingEngine, entity: Entity, write: bool, read: boo
 @quota.command("list")
 @cluster_command()
 async def list_command(engine: StreamingEngine) -> Output:
-    """List the quotas, and for how long they have delayed whom.
+    """List the quotas, and how long they have throttled each client.
 
     \b
     Example:

@@ -48,7 +48,7 @@ POLL_SECONDS: Final = 0.5
     " none.",
 )
 @click.option("--count", type=click.IntRange(min=1), help="Stop after this many messages.")
-@click.option("--to-end", is_flag=True, help="Stop at the present end of the topic.")
+@click.option("--to-end", is_flag=True, help="Stop at the current end of the topic.")
 @click.option(
     "--decode", is_flag=True, help="Decode Avro, Protobuf and JSON Schema by the registry."
 )

@@ -59,7 +59,7 @@ _OPTIONS = (
     ),
     click.option("--partition", type=click.IntRange(min=0), help="Only this partition."),
     click.option(
-        "--last", type=click.IntRange(min=1), help="Print this many of the newest ones, and end."
+        "--last", type=click.IntRange(min=1), help="Print only this many of the newest matches."
     ),
 )
 

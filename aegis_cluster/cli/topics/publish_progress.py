@@ -83,7 +83,7 @@ class PublishProgress:
         if not self.published and not any(known):
             return "nothing was published"
         done = f"{records(self.published)} {'was' if self.published == 1 else 'were'}"
-        rest = f"nothing from {self._unit} {self._next} on: --from-line {self._next} goes on there"
+        rest = f"nothing from {self._unit} {self._next} on: --from-line {self._next} resumes there"
         return "; ".join([f"{done} published", *filter(None, known), rest])
 
     def _lines_of(self, positions: list[int], what: str) -> str:

@@ -69,7 +69,7 @@ def _topic_options(*, shows_defaults: bool) -> Callable[..., Any]:
 @topic.command()
 @click.argument("name")
 @_topic_options(shows_defaults=True)
-@click.option("--if-not-exists", is_flag=True, help="Succeed if the topic exists already.")
+@click.option("--if-not-exists", is_flag=True, help="Succeed if the topic already exists.")
 @cluster_command()
 async def create(
     engine: StreamingEngine, name: str, if_not_exists: bool, **settings: Any
@@ -85,7 +85,7 @@ async def create(
 
     await engine.create_topic(name, TopicConfig(**settings), exist_ok=if_not_exists)
     if settings.get("replication_factor") == 2:
-        note("With two replicas, a partition stops when either is down; three bear a failure.")
+        note("With two replicas, a partition stops when either is down; three tolerate a failure.")
     if if_not_exists:
         return {"topic": name, "done": "exists"}, f"{name} exists"
     return _done(name, "created")

@@ -56,7 +56,9 @@ async def follow(
                 return moves
             on_progress(moves)
         await asyncio.sleep(LOOK_EVERY_S)
-    raise RequestTimeout("It is not done yet, and goes on; `aegis cluster moves` shows how far.")
+    raise RequestTimeout(
+        "It is not done yet and continues; `aegis cluster moves` shows the progress."
+    )
 
 
 def node_in(moves: Moves, name: str) -> NodeRow:

@@ -72,7 +72,7 @@ async def retry_until(
                 if not passes(error):
                     if failures.is_unsure and not knows_repeats:
                         raise OutcomeUnknown(
-                            f"An earlier try was not answered, and now: {error}", now=str(error)
+                            f"An earlier attempt was not answered, and now: {error}", now=str(error)
                         ) from error
                     raise
                 failures.count = failures.count + 1

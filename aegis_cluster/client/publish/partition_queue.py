@@ -294,7 +294,7 @@ class PartitionQueue:
             return
         self._new_epoch()
         if batch.unanswered:
-            error = _unknown(f"An earlier try was not answered, and now: {error}")
+            error = _unknown(f"An earlier attempt was not answered, and now: {error}")
         batch.done(error)
 
     def _sequence_refused(self, batch: PendingBatch, error: AegisError) -> None:
@@ -306,7 +306,7 @@ class PartitionQueue:
             self._again(batch)
         elif batch.unanswered:
             self._new_epoch()
-            batch.done(_unknown(f"An earlier try was not answered, and now: {error}"))
+            batch.done(_unknown(f"An earlier attempt was not answered, and now: {error}"))
         else:
             self._new_epoch()
             self._again(batch)

@@ -330,7 +330,7 @@ class Producer(LoopPostMixin):
     async def close(self, *, timeout: Timeout = None) -> None:
         """Accept no more messages, and wait until every message is stored or has failed.
 
-        timeout: the time after which messages in flight are given up; default: the producer's
+        timeout: the time after which messages in flight fail; default: the producer's
             `request_timeout`.
 
         Raises the first failure that neither a `Pending` nor `flush` has raised.

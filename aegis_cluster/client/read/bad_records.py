@@ -87,7 +87,7 @@ class BadRecords:
                 f"run `{shlex.join(['aegis', 'group', 'skip', self._config.group_id, record_id])}`"
             )
         advice = (
-            f"To go on without {record_id}, {how}. To pass over all such records, subscribe with"
+            f"To continue without {record_id}, {how}. To skip all such records, subscribe with"
             " on_error='skip' or 'dead_letter'."
         )
         if isinstance(error, AegisError):

@@ -99,8 +99,9 @@ class GenerationGate:
         if behind:
             self._warning.warn(
                 "paused",
-                f"{behind[0]} is paused before its topic grew, and the other partitions go on. When"
-                " it is resumed, its messages may be older than delivered ones of the same keys.",
+                f"{behind[0]} is paused before its topic grew, and the other partitions continue."
+                " When it is resumed, its messages may be older than delivered ones of the same"
+                " keys.",
             )
         return None
 

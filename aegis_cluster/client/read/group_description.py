@@ -11,7 +11,7 @@ class MemberDescription:
     """A member of a consumer group.
 
     static: whether it has a fixed name, which it keeps after a restart.
-    revoking: partitions that it has to give up.
+    revoking: partitions that it has to release.
     target: partitions that it will have after the rebalance.
     silent_until_ms: the milliseconds after which the group excludes it without a heartbeat.
     unacknowledged: the number of messages that it got, if it has never acknowledged one; else 0.

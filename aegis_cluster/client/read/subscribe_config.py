@@ -98,7 +98,7 @@ class SubscribeConfig(Options):
     member_id: a fixed name for this member, which keeps its partitions if it restarts within
         `session_timeout`; None: a new name each time.
     on_error: what to do with a record that cannot be decoded, does not fit `type`, or at which the
-        filter fails. `"stop"` raises its error at each read; `"skip"` logs it and goes on;
+        filter fails. `"stop"` raises its error at each read; `"skip"` logs it and continues;
         `"dead_letter"` also sends it to the topic `dead_letter`, by default `<group>.dead`, or
         without a group `<topic>.dead`.
     ordered: in a topic that has got more partitions, finish the messages from before that first, so

@@ -178,7 +178,7 @@ class DeclaredQueue:
         return (
             f"Subscription {self.name} of {self.topic} has selected {before.selection}, and now"
             f" selects {self.selection.text}, so it would never get the earlier events that it has"
-            " left out. To get all events, give it another name. To go on from its position, add"
+            " left out. To get all events, give it another name. To continue from its position, add"
             f" keep={edit!r}."
         )
 

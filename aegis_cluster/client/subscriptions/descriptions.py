@@ -50,7 +50,7 @@ _REMOVED_OPTIONS: Final[dict[str, tuple[tuple[object, ...], str]]] = {
         (True, "if_new"),
         "a queue always keeps unfinished work. To let tasks lapse, enqueue them with expires=",
     ),
-    "lost": (("skip",), "only a command removes a queue's messages, and the queue then goes on"),
+    "lost": (("skip",), "only a command removes a queue's messages, and the queue then continues"),
     "on_mismatch": (("update",), "a start always applies the options that are new in the code"),
     "skip_cancelled": ((False,), "a further queue needs observer=True, and skips cancelled tasks"),
 }
@@ -90,8 +90,8 @@ class PersistentConfig(_NamedOptions):
     max_in_flight: the largest number of unsettled messages that the consumer may hold, including
         those that it has fetched ahead. It fetches about as many ahead as the application settles
         in a second.
-    observer: this queue gets the topic's tasks as plain messages, beside the queue that runs them.
-        It stores no results, and leaves out cancelled tasks.
+    observer: this queue gets the topic's tasks as plain messages, alongside the queue that runs
+        them. It stores no results, and leaves out cancelled tasks.
     renamed_from: the queue that this one continues, if its handler does not show that.
 
     These are stored with the subscription, and are the same for all of its consumers. A start

@@ -21,7 +21,7 @@ def texts_of(reason: str | BaseException) -> tuple[str, str]:
     if isinstance(reason, str):
         return _storable(reason)[:SUBSCRIPTION_REASON_CHARS_MAX], ""
     if not isinstance(reason, BaseException):
-        raise Misuse(f"reason is {reason!r:.60}; give a text or an exception.")
+        raise Misuse(f"reason is {reason!r:.60}; give a string or an exception.")
     trace = _storable(format_traceback(reason))
     if len(trace) > SUBSCRIPTION_TRACE_CHARS_MAX:
         half = (SUBSCRIPTION_TRACE_CHARS_MAX - len(_GAP)) // 2

@@ -37,11 +37,14 @@ def log_failure(
     job: object, attempt: int, rules: Limits, why: str, error: BaseException | None = None
 ) -> None:
     """Log a failed attempt. The last one is an error, which is what error trackers report."""
-    text = f"Try {attempt} of the job {job} has failed: {why}"
+    text = f"Attempt {attempt} of the task {job} has failed: {why}"
     if rules.max_deliveries and attempt % rules.max_deliveries == 0:
         fate = f"becomes a dead letter in {rules.dead_letter}" if rules.dead_letter else "is parked"
         log.error(
-            "%s. It was the last, so the job %s.", text.removesuffix("."), fate, exc_info=error
+            "%s. It was the last attempt, so the task %s.",
+            text.removesuffix("."),
+            fate,
+            exc_info=error,
         )
     else:
         log.warning("%s", text, exc_info=error)
@@ -127,7 +130,7 @@ class JobOutcomes:
         self._forget(locks)
         if (error := result.exception()) is not None:
             log.warning(
-                "A job of %s was done, but may run again. %s", self.consumer.calls.topic, error
+                "A task of %s was done, but may run again. %s", self.consumer.calls.topic, error
             )
 
     async def _fail(self, job: Job, error: BaseException, *, is_final: bool = False) -> None:
@@ -149,7 +152,7 @@ class JobOutcomes:
             await message.nack(delay_s, reason=error, retry=not is_final)
         except AegisError as refusal:
             if not (job.is_settled and isinstance(refusal, LockLost)):
-                log.warning("The failure of the job %s may not be stored. %s", job, refusal)
+                log.warning("The failure of the task %s may not be stored. %s", job, refusal)
         finally:
             self._forget([message.lock])
 
@@ -157,7 +160,7 @@ class JobOutcomes:
         try:
             await job.message.postpone(delay_s)
         except AegisError as refusal:
-            log.warning("The job %s may come again without its delay. %s", job, refusal)
+            log.warning("The task %s may be redelivered without its delay. %s", job, refusal)
         finally:
             self._forget([job.message.lock])
 

@@ -41,9 +41,9 @@ LIMITS: Final = {
         "`aegis explain topic __later+` says why.",
     ),
     "unsettled": (
-        f"{SUBSCRIPTION_UNSETTLED_MAX:,} messages are locked or put off by nack, which is the"
+        f"{SUBSCRIPTION_UNSETTLED_MAX:,} messages are locked or delayed by nack, which is the"
         " limit, so no others are delivered until some are settled or due.",
-        "Use shorter delays, or keep jobs that wait for long in a topic of their own.",
+        "Use shorter delays, or keep tasks with long delays in a topic of their own.",
     ),
     "look_ahead": (
         f"{SUBSCRIPTION_READY_MAX:,} messages wait for earlier ones of their key, or for their"
@@ -135,7 +135,7 @@ class ConsumerWarnings:
     def abandoned(self, partition: int, offset: int, dead_letter: str) -> None:
         """Report a dead letter whose last attempt has ended without a result."""
         job = f"{self._topic}/{partition}/{offset}"
-        log.error("The job %s is a dead letter in %s. %s", job, dead_letter, NO_RESULT)
+        log.error("The task %s is a dead letter in %s. %s", job, dead_letter, NO_RESULT)
 
     def waits(self, why: str) -> None:
         self._warning.warn("waits", f"Messages of the {self._label} wait: {why}")

@@ -208,7 +208,7 @@ class LeasedMessage(ReceivedMessage[PayloadT]):
         """Have the message delivered again, after `delay` at the earliest. After `max_deliveries`,
         it becomes a dead letter, or is parked.
 
-        reason: a text or an exception, for the dead letter.
+        reason: a string or an exception, for the dead letter.
         retry: False: this was its last attempt.
         """
         await self.subscription.nack(self, delay, reason=reason, retry=retry, timeout=timeout)
@@ -957,7 +957,7 @@ class PersistentSubscription(Generic[ModelT]):
     async def delete(self, *, timeout: Timeout = None) -> None:
         """Delete the subscription, its progress and its list of parked messages. The topic
         no longer keeps unfinished messages beyond its retention. A worker that starts before then
-        goes on where this queue has stopped. Its consumers get `SubscriptionNotFound`. Raises
+        continues where this queue stopped. Its consumers get `SubscriptionNotFound`. Raises
         `SubscriptionNotFound` if it does not exist."""
         with deletion(SubscriptionNotFound):
             request = DeleteSubscription(self.topic, self.name)

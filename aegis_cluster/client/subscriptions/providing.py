@@ -57,8 +57,7 @@ class OpenedQueues:
             await queue.calls.open("look", deadline)
         except SubscriptionNotFound as error:
             raise SubscriptionNotFound(
-                f"The queue {queue.name} of {queue.topic} was deleted while this worker ran, so"
-                " the worker waits. To go on, create the queue, or start the worker's"
-                " program again.",
+                f"The queue {queue.name} of {queue.topic} was deleted while this worker ran, so the"
+                " worker waits. To continue, create the queue or restart the worker's program.",
                 **error.details,
             ) from None

@@ -303,8 +303,8 @@ async def _recent_functions(cluster: ClusterClient, topic: str, deadline: float)
 def second_queue_error(topic: str, name: str, holder: str) -> ConfigError:
     return ConfigError(
         f"The tasks of {topic} belong to the queue {holder}, so {name} would run them a second"
-        f" time. If {name} is to see them as well, give it observer=True. If it replaces"
-        f" {holder}, run `aegis queue delete {topic} {holder}`; it then goes on where that has"
+        f" time. If {name} is to see them as well, give it observer=True. If it replaces {holder},"
+        f" run `aegis queue delete {topic} {holder}`; {name} then continues where {holder}"
         " stopped.",
         key="observer",
     )

@@ -266,7 +266,7 @@ class Runner:
             if lock in self._held:
                 self._held[lock].is_settled = True
             elif lock in self._stuck_locks():
-                raise LockLost("The job has failed at its time_limit, so it cannot be settled.")
+                raise LockLost("The task has failed at its time_limit, so it cannot be settled.")
 
     def check_wait(self, job: Job, key: object) -> None:
         """Raise `Deadlock` if a job cannot wait for a task of this queue that has this key."""
@@ -548,12 +548,14 @@ class Runner:
             error.add_note(f"It could not be interrupted here:\n{job.call.stack().rstrip()}")
             interrupt_thread(job)
         else:
-            error.add_note("Its handler, or a thread or program that it may have started, went on.")
+            error.add_note(
+                "Its handler, or a thread or program that it may have started, kept running."
+            )
         if tracing.tracer is not None:
             tracing.tracer.end_job(job, error)
         self._stuck[job] = self._watcher is not None or self._has_successor(job)
         if self._stuck[job]:
-            text = "The job %s does not end after its %s, and stays locked until it does."
+            text = "The task %s does not end after its %s, and stays locked until it does."
             log.warning(text, job, _cause_of(job), exc_info=error)
             self._forget([job.message.lock])
         else:
@@ -583,15 +585,15 @@ class Runner:
                 held.append(lock)
                 self._warning.warn(
                     "blocked",
-                    f"A handler blocks the event loop beyond the time_limit of the job {job}. Its"
-                    " jobs stay locked until it returns, or this process ends.",
+                    f"A handler blocks the event loop beyond the time_limit of the task {job}. Its"
+                    " tasks stay locked until it returns, or this process ends.",
                 )
         return held if self._is_aborted else held + self._stuck_locks()
 
     def _stuck_in_words(self) -> str:
         first, *others = self._stuck
         more = f", like {len(others)} more" if others else ""
-        return f"The handler of the job {first} does not end after its {_cause_of(first)}{more}."
+        return f"The handler of the task {first} does not end after its {_cause_of(first)}{more}."
 
 
 def _cause_of(job: Job) -> str:

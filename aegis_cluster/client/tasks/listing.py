@@ -196,8 +196,8 @@ class Listing:
                     return ListCursor(UPCOMING, message.order)
             if records == TaskRecords.decode((await calls.view(task.key, self._deadline)).rows):
                 raise TaskNotFound(
-                    f"The list cannot go on behind {task_id!r:.300}, because that task is not"
-                    " known. Begin again without `before`.",
+                    f"The list cannot continue after {task_id!r:.300}, because that task is not"
+                    " known. Start again without `before`.",
                     id=task_id,
                 )
 

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 def checked_name(name: str, what: str = "name") -> str:
     """Return the name of a step or a signal. Raises `Misuse`."""
-    arguments.instance(name, str, what, "give a text such as 'charge'")
+    arguments.instance(name, str, what, "give a string such as 'charge'")
     if not (0 < len(name) <= NAME_CHARS_MAX and arguments.is_unicode(name)):
-        raise Misuse(f"{what} is {name!r:.60}; give a text of 1 to {NAME_CHARS_MAX} characters.")
+        raise Misuse(f"{what} is {name!r:.60}; give a string of 1 to {NAME_CHARS_MAX} characters.")
     return name
 
 

@@ -100,7 +100,7 @@ class Task:
     async def result(self, timeout: Timeout = None) -> Any:
         """Wait until the task has finished, and return what its handler has returned.
 
-        timeout: None: wait without limit. The task goes on after a timeout.
+        timeout: None: wait without limit. A timeout does not cancel the task.
 
         Raises `TaskFailed` with the error of the last attempt, `TaskCancelled`, `TaskExpired`,
         `TaskNotFound`, `ResultTimeout`, and `ResultExpired` once `result_ttl` has passed. A task
@@ -172,7 +172,7 @@ class Task:
         return await self._resolve(timeout, dismisses=False)
 
     async def dismiss(self, *, timeout: Timeout = None) -> bool:
-        """Give up a failed task. It leaves the parked messages or the dead letters, and becomes
+        """Discard a failed task. It leaves the parked messages or the dead letters, and becomes
         `cancelled`, with its error. Returns False if it has not failed.
 
         Raises `TaskNotFound`, `OutcomeUnknown`.
@@ -275,7 +275,10 @@ class Task:
             if lookup.view.state in FINAL_STATES:
                 return lookup
             why = await absent_workers.why_waiting(self._session, self.topic)
-        text = f"The task {self.id} has not finished within {seconds_text(timeout)}; it goes on."
+        text = (
+            f"The task {self.id} has not finished within {seconds_text(timeout)}; it was not"
+            " cancelled."
+        )
         raise ResultTimeout(f"{text} {why}".rstrip())
 
     async def _watch(self, *, with_details: bool) -> TaskLookup:

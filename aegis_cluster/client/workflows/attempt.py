@@ -233,7 +233,7 @@ class Attempt:
         call.failures += 1
         pause_s = None if isinstance(error, PermanentError) else call.work.pause_s(call.failures)
         begin_in_users_code(error)
-        text = "Try %d of %s of the task %s has failed: %s"
+        text = "Attempt %d of %s of the task %s has failed: %s"
         log.warning(text, call.failures, call, self._job, in_one_line(error), exc_info=error)
         if pause_s is None:
             return False
@@ -324,7 +324,7 @@ class Attempt:
         elif not await self._report_deleted_children():
             info = self._session.cluster.metadata.topics.get(self._job.message.topic)
             for name, why in agenda.unfit.items():
-                log.warning("The task %s passes over a signal %r: %s", self._job, name, why)
+                log.warning("The task %s ignores a signal %r: %s", self._job, name, why)
             awaited = agenda.awaited(0 if info is None else info.identity)
             wake_ms = min(first[0], await self._check_joins())
             raise Released(Suspend(journal.news, awaited, left_ms(wake_ms, journal.now_ms)))

@@ -74,7 +74,7 @@ class EditRules(NamedTuple):
         if stored.failed_at == position and not stored.difference(current, coming):
             return EditVerdict(changes, "accept")
         refusal = (
-            f"Projection {self.projection.name!r} cannot go on: {', and '.join(changes)}. {why}"
+            f"Projection {self.projection.name!r} cannot continue: {', and '.join(changes)}. {why}"
         )
         if not stored.lack(current, coming):
             refusal += f" If its rows are still right, give its runner keep={edit!r},"

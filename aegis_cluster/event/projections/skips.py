@@ -40,6 +40,6 @@ def how_to_skip(target: BuiltinTarget, projection: str, event: str) -> str:
     where = ["--postgres", "ADDRESS"] if address.is_postgres else ["--file", address.place]
     command = shlex.join(["aegis", "event", "skip", projection, event, *where])
     return (
-        f"To go on without it, run `{command}`. To pass over all failures, choose on_error='skip'"
-        " or 'dead_letter'."
+        f"To continue without it, run `{command}`. To skip all failures, choose on_error='skip' or"
+        " 'dead_letter'."
     )

@@ -466,7 +466,7 @@ async def _posted(request: Request) -> SubmittedSchema:
     value = await json_body(request, _unreadable)
     text = value.get("schema")
     if not isinstance(text, str) or not text.strip():
-        raise RegistryError(42201, "The body has no 'schema', or it is not a text.")
+        raise RegistryError(42201, "The body has no 'schema', or it is not a string.")
     try:
         references = references_from_json(value.get("references"))
         schema_id, version = (

@@ -102,7 +102,7 @@ async def preview_reset(watch: ClusterMonitor, call: HttpCall) -> shapes.ResetPr
     known = (await watch.snapshot_soon()).infos.values()
     # A stream processor's internal topics begin with the name of its group.
     if any(info.role is PROCESSOR and info.name.startswith(f"{group.name}.") for info in known):
-        remarks.append("A stream processor with state ignores this; use `aegis stream reset`.")
+        remarks.append("A stateful stream processor ignores this; use `aegis stream reset`.")
     return shapes.ResetPreview(moves, len(group.members), remarks)
 
 

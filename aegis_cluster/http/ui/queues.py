@@ -179,7 +179,7 @@ async def running(watch: ClusterMonitor, call: HttpCall) -> queue_shapes.Running
         if text in f"{job.partition}/{job.offset} {clients.get(job.consumer, '')}".casefold()
     ]
     is_cut = len(running) == RUNNING_LISTED_MAX
-    unknown = f"Only the oldest {RUNNING_LISTED_MAX:,} jobs are listed." if is_cut else None
+    unknown = f"Only the oldest {RUNNING_LISTED_MAX:,} tasks are listed." if is_cut else None
     return queue_shapes.RunningJobs(len(jobs), page(call, jobs), unknown)
 
 

@@ -492,7 +492,10 @@ def _check_epoch(member: ConsumerMember, epoch: int, owned: Owned | None) -> Non
         return
     held = _as_owned(member.assigned) | _as_owned(member.revoking)
     if epoch != member.last_epoch or owned is None or not owned <= held:
-        why = f"The member is at epoch {member.epoch}, not {epoch}. Give up all and join again."
+        why = (
+            f"The member is at epoch {member.epoch}, not {epoch}. Release all partitions and"
+            " rejoin."
+        )
         raise Refusal(ErrorCode.FENCED_MEMBER_EPOCH, why)
 
 

@@ -109,7 +109,7 @@ class GroupHosts:
         try:
             await host.run()
         except (AegisError, Refusal) as error:
-            _log.debug("This gateway lets go of group %r: %s", host.name, error)
+            _log.debug("This gateway releases group %r: %s", host.name, error)
         finally:
             del self._hosts[host.name]
             host.close()

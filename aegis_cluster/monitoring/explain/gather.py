@@ -252,7 +252,7 @@ async def group(
         second = await engine.group(name).describe(timeout=ANSWER_S)
     except AegisError as error:
         coordinator = _coordinator(before, GROUPS_TOPIC, name, error)
-        consequence = " Running members go on with their partitions, but cannot commit."
+        consequence = " Running members continue with their partitions, but cannot commit."
         return explanation(
             "group", name, [without_coordinator(f"group {name}", coordinator, consequence)]
         )

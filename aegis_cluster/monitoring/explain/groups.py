@@ -291,9 +291,9 @@ def _moving(observed: ObservedGroup) -> Iterator[Finding]:
         to = sorted({takers[p].member_id for p in member.revoking if p in takers})
         yield blocking_finding(
             "moving",
-            f"{_described(member)} is giving up {join_names(map(str, member.revoking))}"
-            f"{f' for {join_names(to)}' if to else ''}, once its handler has finished its"
-            " messages.",
+            f"{_described(member)} is releasing"
+            f" {join_names(map(str, member.revoking))}{f' for {join_names(to)}' if to else ''},"
+            " once its handler has finished its messages.",
             f"It has {REBALANCE_MINUTES} minutes; if its handler hangs, restart that process.",
             who=(member.member_id, *to),
         )
@@ -337,7 +337,7 @@ def _before_boundaries(observed: ObservedGroup) -> Iterator[Finding]:
         left = sum(boundary[read.source.partition] - read.start for read in behind)
         yield Finding(
             "before_boundary",
-            f"{topic} has got more partitions. To keep each key's order, {_waiting(held)} in"
+            f"{topic} has gained partitions. To keep each key's order, {_waiting(held)} in"
             f" {join_names(str(read.source) for read in held)} until {join_names(sorted(members))}"
             f" {'has' if len(members) == 1 else 'have'} committed {pluralize(left, 'older offset')}"
             f" in {join_names(str(read.source) for read in behind)}.",

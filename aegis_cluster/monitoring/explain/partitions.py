@@ -137,10 +137,9 @@ def _no_quorum(
             "cluster recover" if needs_cluster_recovery else f"partition recover {observed.name}"
         )
         do = (
-            f"{_start(names)} After a permanent loss,"
-            f" `aegis {command}` goes on with the replicas that are left. This is the view from"
-            " this machine: behind a network cut, or with other keys than this command, a majority"
-            " may serve other clients."
+            f"{_start(names)} After a permanent loss, `aegis {command}` continues with the replicas"
+            " that are left. This is the view from this machine: behind a network cut, or with"
+            " other keys than this command, a majority may serve other clients."
         )
     if damaged:
         verb = "is" if len(damaged) == 1 else "are"
@@ -225,7 +224,7 @@ def _follower_problems(
 
     spare: the number of further failures before writes stop.
     """
-    risk = "writes go on" if spare else "one more failure would stop writes"
+    risk = "writes continue" if spare else "one more failure would stop writes"
     if not replica.alive:
         yield Finding(
             "replica_missing",

@@ -103,7 +103,7 @@ class EmptyNode:
         """Create a cluster, unless this node has one. Raises `NotReady`."""
         if self.entry is None:
             if not initial_members or not self._is_me(initial_members[0]):
-                raise NotReady(f"{self.me.name} is not the first of these founders.")
+                raise NotReady(f"{self.me.name} is not the first of these initial members.")
             self.enter(
                 ClusterEntry(
                     self.draw(), versions.NEWEST, initial_members[0], initial_members, True

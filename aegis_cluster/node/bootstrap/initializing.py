@@ -91,7 +91,7 @@ async def initialize(
             if client.now() + PAUSE_S >= deadline:
                 # An attempt that the deadline has cut short says less than the one before it.
                 why = last_reason if last_reason and client.now() >= deadline else error
-                raise RequestTimeout(f"No cluster is founded yet. {why}") from error
+                raise RequestTimeout(f"No cluster is initialized yet. {why}") from error
             if str(error) != last_reason:
                 notify(last_reason := str(error))
             await asyncio.sleep(PAUSE_S)
@@ -159,6 +159,6 @@ async def _serving(
             why = str(error)
         if client.now() >= deadline:
             raise RequestTimeout(
-                f"The cluster {status.cluster_id} is founded, but does not serve yet. {why}"
+                f"The cluster {status.cluster_id} is initialized, but does not serve yet. {why}"
             )
         await asyncio.sleep(PAUSE_S)

@@ -50,7 +50,7 @@ async def _wait(config: NodeConfig, notify: Callable[[str], None]) -> bool:
 
     def store(entry: ClusterEntry) -> None:
         enter_cluster(disk, config.data, config.others, *entry)
-        how = "is a founder of" if entry.is_initial_member else "joins"
+        how = "is an initial member of" if entry.is_initial_member else "joins"
         notify(f"{config.name} {how} cluster {entry.cluster_id}, as node {entry.me.node}")
 
     def is_restoring() -> bool:

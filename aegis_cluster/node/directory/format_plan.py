@@ -92,8 +92,8 @@ def _new_plan(configs: Sequence[NodeConfig]) -> FormatPlan:
     for config in configs:
         if not config.node_id or not config.numbered_peers:
             raise ConfigError(
-                f"{config.name} was added to a cluster, and founds none. Add it to a running"
-                " one with `aegis node add`, or write new configuration files."
+                f"{config.name} was added to a cluster and cannot initialize one. Add it to a"
+                " running one with `aegis node add`, or write new configuration files."
             )
     initial_members = tuple(
         InitialMember(config.node_id, uuid.uuid4().hex, *config.address) for config in configs

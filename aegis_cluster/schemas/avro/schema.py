@@ -203,7 +203,7 @@ class _Parser:
     def _named(self, kind: str, schema: dict[str, Any], namespace: str) -> Type:
         given = namespace if schema.get("namespace") is None else schema["namespace"]
         if not isinstance(given, str):
-            raise InvalidSchema(f"The namespace {_short(given)} is not a text.")
+            raise InvalidSchema(f"The namespace {_short(given)} is not a string.")
         name = _full_name(self._name(schema, dots=True), given)
         space = name.rpartition(".")[0]
         if name in self._names or name in PRIMITIVES:
@@ -289,7 +289,7 @@ def _needed(schema: dict[str, Any], key: str) -> Any:
 def _texts(schema: dict[str, Any], key: str) -> list[str]:
     values = schema.get(key, [])
     if not isinstance(values, list) or not all(isinstance(value, str) for value in values):
-        raise InvalidSchema(f"{key!r} in {_short(schema)} is not a list of texts.")
+        raise InvalidSchema(f"{key!r} in {_short(schema)} is not a list of strings.")
     return values
 
 

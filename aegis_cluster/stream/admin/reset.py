@@ -56,7 +56,7 @@ class Reset:
     """The changes that a reset makes.
 
     positions: the offsets at which the application continues.
-    topics: the internal topics whose contents it gives up.
+    topics: the internal topics whose contents it discards.
     losses: what cannot be computed again, since the sources lack earlier records.
     """
 

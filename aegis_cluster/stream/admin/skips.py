@@ -20,8 +20,8 @@ SKIPS_MAX: Final = 1_000
 
 
 async def skip_failure(engine: StreamingEngine, application_id: str, failure_id: str) -> None:
-    """Let an application go on without the record, window or row at which it has stopped, from the
-    next start of its workers on. If that no longer fails, it is processed.
+    """Let an application continue without the record, window or row at which it has stopped, from
+    the next start of its workers on. If that no longer fails, it is processed.
 
     failure_id: as the error names it; `ProcessingFailed` has it in `details["skip"]`.
 

@@ -32,6 +32,6 @@ def topic_in(failure_id: str) -> str | None:
 
 def how_to_skip(application_id: str, failure_id: str) -> str:
     return (
-        f"To go on without it, run `aegis stream skip {application_id} {failure_id}`. To pass over"
+        f"To continue without it, run `aegis stream skip {application_id} {failure_id}`. To skip"
         " all failures, choose on_error='skip' or 'dead_letter'."
     )

@@ -124,9 +124,8 @@ def _drop(name: str, diff: Diff) -> StepDecision:
     revise = f", or revision={diff.stored.revision + 1}" if old.is_live else ""
     refusal = (
         f"Step {name!r} has state, and is not in this topology. If it has another name or place"
-        f" now, give it name={name!r}. To give up its state, add"
-        f" {diff.exemptions.remedy('drop', name)} to the"
-        f" StreamProcessor{revise}."
+        f" now, give it name={name!r}. To discard its state, add"
+        f" {diff.exemptions.remedy('drop', name)} to the StreamProcessor{revise}."
     )
     return StepDecision("dropped", "only with drop=", refusal)
 
@@ -192,7 +191,7 @@ def _keep(name: str, diff: Diff, status: DeploymentStatus) -> StepDecision:
         if name not in diff.accepted:
             refusal += f" So does revision={diff.stored.revision + 1}."
         if diff.nodes[name].aggregator and form_in(old.shape) != form_in(new.shape):
-            refusal += " To go on with the state in another aggregate, give the step convert=."
+            refusal += " To continue with the state in another aggregate, give the step convert=."
         return StepDecision("rejected", misfit, refusal)
     if missed := _missed_by(diff, status, old, new):
         why = f"it now also reads {listed(missed)}, which was read before"
@@ -327,7 +326,7 @@ def _partial(
     )
     if name in diff.recomputed:
         refusal += (
-            " That gives up its present state. If the edit leaves this state right, add"
+            " That discards its current state. If this state is still correct after the edit, add"
             f" {diff.exemptions.remedy('keep', *judged(diff, diff.recomputed))} instead; otherwise"
             " the step can convert it with convert=."
         )

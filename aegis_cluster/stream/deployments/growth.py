@@ -37,20 +37,19 @@ def keys_have_moved(application_id: str, topic: str, kept: int, count: int) -> C
     without a boundary."""
     return ConfigError(
         f"Topic {topic} had {kept} partitions when the state of {application_id} began, and has"
-        f" {count} now. It was created again, or grew before release 0.7, so the"
-        " cluster does not know where keys have moved, and their state cannot follow. To start"
-        f" without state, run `aegis stream reset {application_id}` as a user who may delete its"
-        " topics, or give it another application_id. Add a key_by() before its steps with state,"
-        " too. A key's records from before and after the growth are then read in any order, so an"
-        " older value may replace a newer one: publish the current values again."
-        f" {RESET_CAVEAT}",
+        f" {count} now. It was created again, or grew before release 0.7, so the cluster does not"
+        " know where keys have moved, and their state cannot follow. To start without state, run"
+        f" `aegis stream reset {application_id}` as a user who may delete its topics, or give it"
+        " another application_id. Add a key_by() before its stateful steps, too. A key's records"
+        " from before and after the growth are then read in any order, so an older value may"
+        f" replace a newer one: publish the current values again. {RESET_CAVEAT}",
         key="application_id",
     )
 
 
 def cannot_move(application_id: str, topic: str) -> ConfigError:
     return ConfigError(
-        f"{application_id} reads the tables of a database from {topic}, which has got more"
+        f"{application_id} reads the tables of a database from {topic}, which has gained"
         " partitions. Its transactions are then spread over them in a new way, which that state"
         " cannot follow. Copy the feed to a new topic with all its partitions, and read that.",
         key="application_id",

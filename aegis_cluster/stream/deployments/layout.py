@@ -205,7 +205,7 @@ async def grown(engine: StreamingEngine, layout: TopicLayout, source: TopicInfo)
     topic = source.name
     count = len(source.partitions)
     if is_outgrown(engine, layout):
-        raise TopologyChanged(f"Topic {topic} has got more partitions, which need repartitions.")
+        raise TopologyChanged(f"Topic {topic} has gained partitions, which need repartitions.")
     if layout.topology.stateful(topic):
         await _grow_changelog(engine, layout.topology, topic, count)
     return replace(

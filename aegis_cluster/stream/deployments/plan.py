@@ -78,7 +78,7 @@ class Plan:
         start.
     warnings: what may be a mistake.
     changes: how the steps differ from the stored ones.
-    losses: the state and rows that would be given up, or be incomplete.
+    losses: the state and rows that would be discarded, or be incomplete.
     reread: how many records it would read again, at most; None if that is not known.
     is_new: nothing is stored yet.
     """

@@ -154,7 +154,7 @@ def decide_table(
         return TableDecision(kept_before, f"{loss} {stay}")
     remedies = ["Write the new results to another table."]
     if kept_before is not None:
-        remedies.append("Or keep these rows beside them, with keep_rows=True in the TableSink.")
+        remedies.append("Or keep these rows alongside them, with keep_rows=True in the TableSink.")
     flag = f"`aegis stream reset {diff.topology.application_id} --replace-rows`"
     remedies.append(
         f"To accept the loss, add {diff.exemptions.remedy('replace_rows', name)} to the"

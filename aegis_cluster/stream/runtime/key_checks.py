@@ -106,7 +106,7 @@ class _FractionCheck(Step):
         first = self._seen.setdefault((self.node.number, _hashable(as_written(key))), key)
         if type_name(first) != type_name(key):
             raise ProcessingFailed(
-                f"{self.node.name} has got the keys {first!r:.80} and {key!r:.80}, which would"
+                f"{self.node.name} has received the keys {first!r:.80} and {key!r:.80}, which would"
                 " each have a part of the result. Convert them to one type in the key_by().",
                 step=self.node.name,
                 **self.context.source._asdict(),
@@ -181,9 +181,9 @@ class _KeyCheck(Step):
 
     def _conflict(self, what: str, remedy: str) -> ProcessingFailed:
         return ProcessingFailed(
-            f"{self.node.name} has got {what}, whose results would overwrite each other in"
-            f" {self._sink}. {remedy}, and run"
-            f" `aegis stream reset {self.context.topology.application_id}`. {RESET_CAVEAT}",
+            f"{self.node.name} has received {what}, whose results would overwrite each other in"
+            f" {self._sink}. {remedy}, and run `aegis stream reset"
+            f" {self.context.topology.application_id}`. {RESET_CAVEAT}",
             step=self.node.name,
             **self.context.source._asdict(),
         )

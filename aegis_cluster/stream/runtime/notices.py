@@ -25,7 +25,7 @@ class Totals:
     read: from sources.
     written: to sinks.
     late: too late for their window or join, or for a part of their windows or partners.
-    skipped: a step failed or a database rejected them, and `on_error` went on.
+    skipped: a step failed or a database rejected them, and `on_error` continued.
     unmatched: dropped by an inner join with a table, which had no row for them.
     """
 

@@ -63,8 +63,8 @@ def _stop(context: Context, step: str, what: str, choice: str, failure_id: str) 
     if failure_id not in context.skips:
         name = context.topology.application_id
         raise ProcessingFailed(
-            f"Topic {context.source.topic} has got more partitions, and {what}. {choice}: run"
-            f" `aegis stream skip {name} {failure_id}`. Otherwise {_remedy(name)}",
+            f"Topic {context.source.topic} has gained partitions, and {what}. {choice}: run `aegis"
+            f" stream skip {name} {failure_id}`. Otherwise {_remedy(name)}",
             step=step,
             **context.source._asdict(),
             skip=failure_id,

@@ -154,7 +154,7 @@ class Replayer:
             return READ_AGAIN
         reached = headers[REACHED] or ", ".join(also_reached(self._topology, str(headers["step"])))
         if reached:
-            return f"{reached!s:.200} may have got their messages already; force repeats them"
+            return f"{reached!s:.200} may have received their messages already; force repeats them"
         return ""
 
     async def _replay(

@@ -51,7 +51,7 @@ class StallDetector:
             return False
         if self._warned_of != progress_at:
             self._warned_of = progress_at
-            effect = "It gives up its partitions."
+            effect = "It releases its partitions."
             if self._timeout_s is None:
                 effect = "It keeps its partitions; stall_timeout= would hand them to other workers."
             log.warning("%s has made no progress for %.0f s. %s", self._name, stalled_s, effect)

@@ -272,7 +272,7 @@ class DatabaseSinks:
         return ProcessingFailed(
             f"The database of a DatabaseSink lacks the last {rows:,} rows of {app}: it was restored"
             f" or emptied, or has failed over. Stop the workers, and run `aegis stream reset {app}`"
-            f" to write all rows again. {RESET_CAVEAT} To go on without them, run there: {sql}",
+            f" to write all rows again. {RESET_CAVEAT} To continue without them, run there: {sql}",
             rows=rows,
             sql=sql,
         )

@@ -104,7 +104,7 @@ def _comment_end(text: str, start: int, *, is_nested: bool) -> int:
 
 def _unended(text: str, start: int) -> ConfigError:
     line = line_of(text, start)
-    return ConfigError(f"a comment or a text from line {line} on has no end; close it.")
+    return ConfigError(f"a comment or a string from line {line} on has no end; close it.")
 
 
 def quoted_name(name: str, connector: str) -> str:

@@ -154,7 +154,7 @@ class Driver:
             job, error = self.observer.failed_jobs.popleft()
             errors.append(error)
             if not self.allows_failures:
-                error.add_note(f"The job {job} has failed. Test retries with allow_failures=True.")
+                error.add_note(f"The task {job} has failed. Test retries with allow_failures=True.")
         self.failures += [error for error in dict.fromkeys(errors) if error not in self.failures]
         if errors and not self.allows_failures:
             raise errors[0]

@@ -43,7 +43,7 @@ async def state_of(session: Session, ends: Mapping[TopicPartition, int]) -> Engi
         if isinstance(user, PersistentSubscription):
             (state.served if user.runner or function else state.polled).add((user.topic, user.name))
             if user.runner and user.runner.is_busy:  # a handler may go on after its `ack`
-                state.busy.append(f"a job of {user.topic}")
+                state.busy.append(f"a task of {user.topic}")
         elif function and isinstance(user, TopicConsumer):
             if not await is_caught_up(user, ends):
                 state.busy.append(function)

@@ -129,7 +129,7 @@ def test_a_signal_finishes_what_has_begun_and_begins_nothing(shop, target, kill,
         worker.until_it_says("waits for")
         (child,) = worker.children()
         kill(worker.process.pid, number)
-        worker.until_it_says("finishes the jobs that have begun")
+        worker.until_it_says("is finishing its running tasks")
         wait_until(lambda: not runs(child) or shop.queue.describe().held == 1, "for the release")
         (shop.directory / "open").touch()
         assert worker.code() == 0
@@ -164,7 +164,7 @@ def test_processes_are_replaced_after_their_jobs_and_the_log_names_both(shop):
 def test_an_attempt_keeps_its_lock_until_the_parent_has_ended_it(shop, job):
     with shop.worker("app:patient", "--processes=2", jobs=[job]) as worker:
         worker.until_it_says(f"began {job} try 2")
-        assert "Try 1 of the job" in worker.said.partition(f"began {job} try 2")[0]
+        assert "Attempt 1 of the task" in worker.said.partition(f"began {job} try 2")[0]
         letter = shop.letter()
     assert (letter.error[:17], letter.delivery_count) == ("TimeLimitExceeded", 2)
 

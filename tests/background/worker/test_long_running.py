@@ -148,7 +148,7 @@ def test_sighup_restarts_with_the_new_code_unless_that_cannot_be_loaded(site):
         site.expect(1, 1)
         site.write(None)
         running.process.send_signal(signal.SIGHUP)
-        running.until_it_says("goes on with the old code")
+        running.until_it_says("continues with the old code")
         assert site.probe() == 200
         site.expect(1, 2)
         site.write(2)

@@ -199,7 +199,7 @@ def test_code_that_cannot_be_loaded_leaves_the_old_process_at_work(caplog):
     )
     assert [round(p.ends) for p in machine.run()] == [22, 12, 32]
     assert looks == [2, 2]
-    assert "process 0 goes on with the old code" in caplog.text
+    assert "process 0 continues with the old code" in caplog.text
 
 
 def test_a_successor_learns_how_many_jobs_its_predecessors_run():

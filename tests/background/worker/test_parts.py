@@ -162,5 +162,5 @@ def test_long_texts_are_cut_and_a_traceback_keeps_both_ends(monkeypatch):
     assert failures.texts_of("\udc80" + letters) == ("\\udc80abcdef", "")
     assert failures.texts_of(OSError(letters)) == ("OSError: abc", f"OSError: {letters}\n")
     assert failures.texts_of(OSError(letters + "!"))[1] == "OSError: a\n  … left out …\nstuvwxyz!\n"
-    with pytest.raises(Misuse, match="a text or an exception"):
+    with pytest.raises(Misuse, match="a string or an exception"):
         failures.texts_of(7)

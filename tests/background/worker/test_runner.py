@@ -193,7 +193,7 @@ def test_each_job_begins_and_is_settled_when_the_model_says(seed, how, caplog):
     failed = [number for number, events in wanted.items() if events[-1][1] == "nack"]
     assert sorted(
         text.partition(" has failed")[0] for text in caplog.messages if "stays locked" not in text
-    ) == sorted(f"Try {scripts[number].tries} of the job jobs/0/{number}" for number in failed)
+    ) == sorted(f"Attempt {scripts[number].tries} of the task jobs/0/{number}" for number in failed)
 
 
 def test_a_second_cancel_gives_the_jobs_back_at_once():
@@ -253,10 +253,10 @@ def test_messages_that_come_with_the_stop_are_released():
 @pytest.mark.parametrize(
     ("call", "error", "has_settled", "warning"),
     [
-        ("ack", Unavailable, False, "A job of jobs was done, but may run again. Why."),
-        ("nack", Unavailable, True, "The failure of the job jobs/0/0 may not be stored. Why."),
-        ("nack", LockLost, False, "The failure of the job jobs/0/0 may not be stored. Why."),
-        ("nack", LockLost, True, "Try 1 of the job jobs/0/0 has failed: ValueError"),
+        ("ack", Unavailable, False, "A task of jobs was done, but may run again. Why."),
+        ("nack", Unavailable, True, "The failure of the task jobs/0/0 may not be stored. Why."),
+        ("nack", LockLost, False, "The failure of the task jobs/0/0 may not be stored. Why."),
+        ("nack", LockLost, True, "Attempt 1 of the task jobs/0/0 has failed: ValueError"),
     ],
 )
 def test_a_result_that_cannot_be_stored_is_logged(call, error, has_settled, warning, caplog):

@@ -514,7 +514,7 @@ def test_a_signal_of_another_type_leaves_the_run_waiting(aegis, tasks, caplog):
         task.signal("vote", vote)
         aegis.run_until_idle(tasks)
         assert task.status().waiting_reason == "It waits for the signal 'vote'."
-    assert "passes over a signal 'vote'" in caplog.text
+    assert "ignores a signal 'vote'" in caplog.text
     task.signal("vote", 2)
     aegis.run_until_idle(tasks)
     assert task.result() == [1, 2]

@@ -54,7 +54,7 @@ def test_the_history_is_read_backed_up_and_expired_after_two_recoveries(cluster)
     cluster.fill(150, replication_factor=1)
     assert any(stored.level for stored in cluster.leader().state.remote.objects)
     lose_only_replica(cluster)
-    assert "goes on from remote storage, on node" in (said := recover(cluster))
+    assert "continues from remote storage, on node" in (said := recover(cluster))
     assert "from offset 150 on were not uploaded" in said
     cluster.publish(range(150, 170))
     cluster.wait_until_remote()
@@ -94,7 +94,7 @@ def test_a_survivor_keeps_what_it_has_beyond_the_store(cluster):
     for node in cluster.world.nodes[1:]:
         node.kill()
     cluster.sleep(10)
-    assert "orders/0 goes on from node" in recover(cluster)
+    assert "orders/0 continues from node" in recover(cluster)
     assert cluster.numbers() == list(range(30))
 
 

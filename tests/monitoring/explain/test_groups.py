@@ -133,7 +133,7 @@ CASES = {
     "moving": (
         having(member("anna", revoking=(FIRST,)), member("bert", SECOND, target=(FIRST, SECOND))),
         ["moving"],
-        ["anna (anna.py) is giving up orders/0 for bert"],
+        ["anna (anna.py) is releasing orders/0 for bert"],
     ),
     "one member too many": (
         having(ANNA, BERT, member("carl")),

@@ -59,7 +59,7 @@ CASES = {
     "at a limit": (
         observed(delayed=9, limits=("unsettled",)),
         ["limit_unsettled", "delayed"],
-        ["100,000 messages are locked or put off by nack, which is the limit"],
+        ["100,000 messages are locked or delayed by nack, which is the limit"],
     ),
     "at a limit of a newer release": (
         observed(limits=("new",)),

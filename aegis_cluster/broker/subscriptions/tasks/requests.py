@@ -163,7 +163,7 @@ class TaskRequests:
             elif not succeeds:
                 coordinator.note_finished(manager, None)
             if succeeds and manager.key.name:
-                text = "The queue %s goes on where %s has stopped."
+                text = "The queue %s continues where %s stopped."
                 logger.warning(text, request.queue, manager.key)
             transfer.leave(coordinator, manager, request.queue)
             send = partial(transfer.send, self._env, self._rows, coordinator, manager)

@@ -37,7 +37,9 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         add = parser.add_argument
-        add("target", nargs="?", metavar="MODULE:JOBS", help="As for `aegis worker`, not TASKS.")
+        add(
+            "target", nargs="?", metavar="MODULE:VARIABLE", help="As for `aegis worker`, not TASKS."
+        )
         add("--backend", default="default", help="The alias in TASKS.")
         add("--queue", action="append", default=[], dest="queues", help="Default: all of QUEUES.")
         for name, option in PASSED_ON.items():
