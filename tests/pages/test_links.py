@@ -1,4 +1,7 @@
-"""Every link on a page leads to an existing file and to an existing heading in it."""
+"""Every link on a page leads to an existing file and to an existing heading in it.
+
+`test_reference` checks the generated text, and the links to its headings.
+"""
 
 from __future__ import annotations
 
@@ -13,35 +16,42 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("examples/*.md"), *ROOT.glob("docs/**/*.md")])
 
 
-def prose(page: Path) -> str:
+def written(page: Path) -> str:
+    return page.read_text("utf-8")
+
+
+def prose(page: Path, read=written) -> str:
     """Return the page without blocks of code, in which apparent links and headings do not count."""
-    return re.sub(r"^```.*?^```", "", page.read_text("utf-8"), flags=re.DOTALL | re.MULTILINE)
+    return re.sub(r"^```.*?^```", "", read(page), flags=re.DOTALL | re.MULTILINE)
 
 
 @cache
-def anchors(page: Path) -> set[str]:
+def anchors(page: Path, read) -> set[str]:
     """Return the anchors that GitHub gives the headings: in lower case, without punctuation,
     and with a number if they are repeated."""
-    headings = re.findall(r"^#+ (.*)$", prose(page), re.MULTILINE)
+    headings = re.findall(r"^#+ (.*)$", prose(page, read), re.MULTILINE)
     counts = Counter(
         re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings
     )
     return {*counts, *(f"{name}-{n}" for name, count in counts.items() for n in range(1, count))}
 
 
-def exists(path: Path, anchor: str) -> bool:
-    return path.exists() and (not anchor or anchor in anchors(path))
+def exists(path: Path, anchor: str, read=written) -> bool:
+    if not anchor or not path.exists():
+        return path.exists()
+    is_unfilled = read is written and "<!-- generated from " in written(path)
+    return is_unfilled or anchor in anchors(path, read)
 
 
-def broken(page: Path) -> list[str]:
+def broken(page: Path, read=written) -> list[str]:
     """Return the links of a page whose target is missing; web addresses are not checked."""
     found = []
-    for target in re.findall(r"\]\(([^)\s]+)\)", prose(page)):
+    for target in re.findall(r"\]\(([^)\s]+)\)", prose(page, read)):
         if re.match(r"\w+:", target):
             continue
         name, _, anchor = target.partition("#")
         path = (page.parent / name).resolve() if name else page
-        if not exists(path, anchor):
+        if not exists(path, anchor, read):
             found.append(target)
     return found
 
@@ -62,14 +72,17 @@ PLACES = dict.fromkeys(ROOMS, ROOT / "aegis_cluster")
 PLACES |= dict.fromkeys(("aegis_cluster", "chaos", "docs", "examples", "tests", "tools"), ROOT)
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_project_files_named_on_a_page_exist(page: Path) -> None:
+def missing_files(page: Path, read=written) -> list[str]:
     """Paths may begin at a folder of the package or of the project, as `broker/replica` and
     `tests/raft/test_lazy_replication.py` do."""
-    named = re.findall(r"`(?:\./)?(\w+)(/[\w./-]+)`", prose(page))
-    gone = [name + rest for name, rest in named if name in PLACES
+    named = re.findall(r"`(?:\./)?(\w+)(/[\w./-]+)`", prose(page, read))
+    return [name + rest for name, rest in named if name in PLACES
             and not (PLACES[name] / (name + rest)).exists()]  # fmt: skip
-    assert gone == []
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_project_files_named_on_a_page_exist(page: Path) -> None:
+    assert missing_files(page) == []
 
 
 def test_every_page_can_be_reached_from_the_readme() -> None:
@@ -84,7 +97,8 @@ def test_every_page_can_be_reached_from_the_readme() -> None:
     assert set(PAGES) - reached == set()
 
 
-def test_pages_named_in_messages_and_comments_exist() -> None:
+def missing_pages(read=written) -> list[tuple[str, str]]:
+    """Return the pages and headings that the code names, but that do not exist."""
     folders = ("aegis_cluster", "chaos", "examples", "tools")
     files = [
         ROOT / "pyproject.toml",
@@ -97,7 +111,11 @@ def test_pages_named_in_messages_and_comments_exist() -> None:
         for found in re.findall(r"(?<![/\w])(docs/[\w/-]+\.md)#?([\w-]*)", file.read_text("utf-8"))
     }
     assert named
-    assert [(name, anchor) for name, anchor in named if not exists(ROOT / name, anchor)] == []
+    return [(name, anchor) for name, anchor in named if not exists(ROOT / name, anchor, read)]
+
+
+def test_pages_named_in_messages_and_comments_exist() -> None:
+    assert missing_pages() == []
 
 
 def test_the_navigation_of_the_site_has_every_page() -> None:

@@ -53,10 +53,20 @@ def names_in(page: str):
         yield from (f"{module}.{name}" for name in HEADING.findall(section))
 
 
+def text_of(file: Path) -> str:
+    """Return a page as the site has it. Up to 0.7, the generated text was committed."""
+    text = file.read_text()
+    if not GENERATED.search(text) or "<!-- end of generated text -->" in text:
+        return text
+    from tools.site.reference import filled  # needs the extra `docs`
+
+    return filled(text)
+
+
 def shown_names(root: Path) -> list[str]:
     """A member of a class counts if it has a heading, or if any page has it after a dot."""
     files = [root / "README.md", *root.glob("docs/**/*.md"), *root.glob("examples/**/*.py")]
-    pages = [file.read_text() for file in files if "internals" not in file.relative_to(root).parts]
+    pages = [text_of(file) for file in files if "internals" not in file.relative_to(root).parts]
     errors = re.findall(r"`(\w+)`", (root / "docs/reference/errors.md").read_text())
     names = {name for page in pages for name in names_in(page)}
     names |= {f"aegis_cluster.errors.{name}" for name in errors}

@@ -1,5 +1,5 @@
 """Builds the site from a copy of the pages that keeps the repository's layout, so that the same
-relative links work in both."""
+relative links work in both. The generated references exist only in that copy."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Final
+
+from tools.site.reference import filled
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 BUILD: Final = ROOT / "build" / "docs"
@@ -25,7 +27,10 @@ def build() -> int:
     for file in (file for pattern in SOURCES for file in ROOT.glob(pattern)):
         copy = BUILD / "pages" / file.relative_to(ROOT)
         copy.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(file, copy)
+        if file.suffix == ".md":
+            copy.write_text(filled(file.read_text("utf-8")), encoding="utf-8")
+        else:
+            shutil.copy(file, copy)
     shutil.copy(Path(__file__).with_name("mkdocs.yml"), BUILD)
     command = [sys.executable, "-m", "zensical", "build", "--strict"]
     return subprocess.call(command, cwd=BUILD)

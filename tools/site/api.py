@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import griffe
 
+import aegis_cluster
 from tools.site.docstrings import Conventions
 from tools.site.markdown import escaped
 
@@ -33,7 +34,7 @@ def render_api(path: str) -> str:
 def _package() -> Any:
     return griffe.load(
         "aegis_cluster",
-        search_paths=[Path(__file__).resolve().parents[2]],
+        search_paths=[Path(aegis_cluster.__file__).parents[1]],
         extensions=griffe.load_extensions(Conventions),
         allow_inspection=False,
     )
