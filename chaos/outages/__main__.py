@@ -27,7 +27,6 @@ def _options() -> argparse.Namespace:
     add("--faults", nargs="+", choices=FAULTS, default=list(FAULTS), metavar="NAME")
     add("--kafka", nargs="*", choices=KAFKA_SETTINGS, default=list(KAFKA_SETTINGS))
     add("--limit", type=float, metavar="SECONDS", help="fail if a native client pauses longer")
-    add("--write", type=Path, metavar="PAGE", help="put the table into this page")
     add("--keep", type=Path, metavar="DIRECTORY", help="a new directory for the nodes' files")
     add("--mistake", default="", metavar="MODULE:NAME", help="plant it in the shards")
     return parser.parse_args()
@@ -54,8 +53,6 @@ def main() -> int:
         asyncio.run(run.run(rounds_of(options.seed, options.faults)))
     nodes.close()
     notify(f"\nThe longest pauses, in seconds:\n\n{run.table.markdown()}")
-    if options.write and not run.problems:
-        run.table.write_into(options.write)
     problems = run.problems + (run.table.above(options.limit) if options.limit else [])
     notify(
         "\n".join(problems) or "Nothing is lost or doubled, no process has died, and all went on."

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections import defaultdict
 from itertools import pairwise
@@ -10,14 +9,12 @@ from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-    from pathlib import Path
 
 NATIVE: Final = (
     "producer", "transaction", "committed reader", "group", "queue", "event append",
     "idle partition", "controller", "new client",
 )  # fmt: skip
 CLIENTS: Final = (*NATIVE, "librdkafka", "Java")
-_ON_PAGE: Final = re.compile(r"(?<=<!-- pauses -->\n).*?(?=<!-- end of pauses -->)", re.DOTALL)
 
 
 class Progress:
@@ -76,8 +73,3 @@ class Table:
         for fault, row in self._rows.items():
             lines.append([fault, *(f"{row[name]:.1f}" if name in row else "-" for name in clients)])
         return "".join(f"| {' | '.join(line)} |\n" for line in lines)
-
-    def write_into(self, page: Path) -> None:
-        text, count = _ON_PAGE.subn(f"\n{self.markdown()}\n", page.read_text(encoding="utf-8"))
-        assert count == 1, f"{page} has no place for the table"
-        page.write_text(text, encoding="utf-8")

@@ -58,21 +58,15 @@ def test_a_lane_that_stands_still_is_not_hidden_by_the_others():
     assert progress.longest(9.5) == {"group": 0, "producer": 6}
 
 
-def test_the_table_keeps_the_longest_pause_and_is_written_between_its_marks(tmp_path):
+def test_the_table_keeps_the_longest_pause():
     table = Table()
     table.note("cut", {"producer": 5.24, "Java": 9.0})
     table.note("cut", {"producer": 1.0, "queue": 2.0})
     assert table.above(5) == ["cut: producer has paused for 5.2 s, more than 5 s"]
-    page = tmp_path / "page.md"
-    page.write_text("Above\n<!-- pauses -->\n| old |\n<!-- end of pauses -->\nBelow\n")
-    table.write_into(page)
     assert table.markdown().splitlines()[::2] == [
         "| fault | producer | queue | Java |",
         "| cut | 5.2 | 2.0 | 9.0 |",
     ]
-    assert page.read_text() == (
-        f"Above\n<!-- pauses -->\n\n{table.markdown()}\n<!-- end of pauses -->\nBelow\n"
-    )
 
 
 def test_each_variant_lasts_until_all_go_on_and_each_fault_also_heals_by_the_seed():
