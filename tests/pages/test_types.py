@@ -79,8 +79,6 @@ def test_pyright_accepts_the_programs_of_the_pages_and_the_examples(tmp_path):
                 if save(block, folder) == UNNAMED:
                     (folder / UNNAMED).rename(folder / f"line_{block.line}.py")
             elif block.language == "py" and page.parent.name == "reference":
-                if page.stem == "django":  # its fragments need Django 6
-                    continue
                 program = AROUND_A_FRAGMENT + textwrap.indent(block.text, "    ")
                 (tmp_path / f"{page.stem}_line_{block.line}.py").write_text(program, "utf-8")
     (tmp_path / "examples").mkdir()

@@ -38,38 +38,54 @@ nav:
       - docs/comparison.md
       - Examples: examples/README.md
   - Guides:
-      - docs/guides/kafka.md
-      - docs/guides/from-kafka.md
       - docs/guides/messaging.md
       - docs/guides/serialization.md
-      - docs/guides/queues.md
       - docs/guides/tasks.md
+      - docs/guides/queues.md
       - docs/guides/workflows.md
-      - docs/guides/background.md
       - docs/guides/web.md
       - docs/guides/django.md
       - docs/guides/celery.md
+      - docs/guides/testing.md
+      - docs/guides/kafka.md
+      - docs/guides/from-kafka.md
       - docs/guides/streams.md
       - docs/guides/views.md
       - docs/guides/tables.md
       - docs/guides/events.md
       - docs/guides/cdc.md
-      - docs/guides/databases.md
       - docs/guides/sql.md
-      - docs/guides/testing.md
       - docs/guides/changes.md
   - Operations:
       - docs/operations/deployment.md
-      - docs/operations/chaos.md
       - docs/operations/kubernetes.md
       - docs/operations/security.md
       - docs/operations/monitoring.md
-      - docs/operations/removal.md
       - docs/operations/troubleshooting.md
       - docs/operations/tiered-storage.md
       - docs/operations/backup.md
       - docs/operations/upgrading.md
   - Reference:
+      - docs/reference/messaging.md
+      - docs/reference/tasks.md
+      - docs/reference/queues.md
+      - docs/reference/workflows.md
+      - docs/reference/kafka.md
+      - docs/reference/streams.md
+      - docs/reference/views.md
+      - docs/reference/tables.md
+      - docs/reference/events.md
+      - docs/reference/cdc.md
+      - docs/reference/connectors.md
+      - docs/reference/databases.md
+      - docs/reference/sql.md
+      - docs/reference/http.md
+      - docs/reference/configuration.md
+      - docs/reference/errors.md
+      - docs/reference/limits.md
+      - docs/reference/guarantees.md
+      - docs/reference/benchmarks.md
+      - docs/reference/cli.md
       - Python API:
           - docs/reference/python/README.md
           - docs/reference/python/aegis_cluster.md
@@ -79,37 +95,6 @@ nav:
           - docs/reference/python/cdc.md
           - docs/reference/python/leases.md
           - docs/reference/python/testing.md
-      - docs/reference/cli.md
-      - docs/reference/http.md
-      - docs/reference/configuration.md
-      - docs/reference/errors.md
-      - docs/reference/limits.md
-      - docs/reference/installation.md
-      - docs/reference/guarantees.md
-      - docs/reference/messaging.md
-      - docs/reference/queues.md
-      - docs/reference/tasks.md
-      - docs/reference/workflows.md
-      - docs/reference/streams.md
-      - docs/reference/views.md
-      - docs/reference/tables.md
-      - docs/reference/events.md
-      - docs/reference/plan.md
-      - docs/reference/connectors.md
-      - docs/reference/serialization.md
-      - docs/reference/background.md
-      - docs/reference/web.md
-      - docs/reference/django.md
-      - docs/reference/celery.md
-      - docs/reference/databases.md
-      - docs/reference/sql.md
-      - docs/reference/testing.md
-      - docs/reference/kafka-clients.md
-      - docs/reference/cdc.md
-      - docs/reference/managed-databases.md
-      - docs/reference/dialects.md
-      - docs/reference/kafka.md
-      - docs/reference/benchmarks.md
       - CHANGELOG.md
   - Internals:
       - CONTRIBUTING.md
@@ -118,47 +103,16 @@ nav:
       - docs/internals/development.md
       - docs/internals/simulations.md
       - Design:
-          - docs/internals/design/README.md
-          - docs/internals/design/addresses.md
-          - docs/internals/design/application.md
-          - docs/internals/design/backups.md
-          - docs/internals/design/tiering.md
-          - docs/internals/design/benchmarks.md
-          - docs/internals/design/cdc.md
-          - docs/internals/design/checkpoints.md
-          - docs/internals/design/cluster-view.md
-          - docs/internals/design/codec.md
-          - docs/internals/design/compaction.md
-          - docs/internals/design/dependencies.md
-          - docs/internals/design/event-store.md
-          - docs/internals/design/fetching.md
-          - docs/internals/design/formats.md
-          - docs/internals/design/bootstrap.md
-          - docs/internals/design/groups.md
-          - docs/internals/design/growth.md
-          - docs/internals/design/kafka.md
-          - docs/internals/design/import.md
-          - docs/internals/design/later.md
-          - docs/internals/design/schedules.md
-          - docs/internals/design/tasks.md
-          - docs/internals/design/workflows.md
-          - docs/internals/design/integrations.md
+          - docs/internals/design/replication.md
           - docs/internals/design/links.md
-          - docs/internals/design/metadata.md
-          - docs/internals/design/moves.md
-          - docs/internals/design/quotas.md
-          - docs/internals/design/status.md
-          - docs/internals/design/raft.md
-          - docs/internals/design/recovery.md
-          - docs/internals/design/releases.md
-          - docs/internals/design/requests.md
-          - docs/internals/design/rights.md
-          - docs/internals/design/shortcuts.md
-          - docs/internals/design/simulator.md
-          - docs/internals/design/storage.md
+          - docs/internals/design/cluster.md
+          - docs/internals/design/topics.md
+          - docs/internals/design/groups.md
+          - docs/internals/design/tasks.md
           - docs/internals/design/streams.md
-          - docs/internals/design/types.md
-          - docs/internals/design/workers.md
-          - docs/internals/design/subscriptions.md
-          - docs/internals/design/testing.md
-          - docs/internals/design/transactions.md
+          - docs/internals/design/event-store.md
+          - docs/internals/design/cdc.md
+          - docs/internals/design/kafka.md
+          - docs/internals/design/security.md
+          - docs/internals/design/backups.md
+          - docs/internals/design/dependencies.md

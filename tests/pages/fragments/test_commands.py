@@ -148,7 +148,7 @@ def test_the_removal_of_a_capture(engine):
         )
     with sync.CDCEngine(engine, SQLiteSource("shop.db")):
         wait_until(lambda: engine.history("shop", 1), "the snapshot")
-    assert "Removed the feed shop." in aegis(fragment("operations/removal", "cdc remove"))
+    assert "Removed the feed shop." in aegis(fragment("guides/cdc", "cdc remove"))
 
 
 def test_node_settings(monkeypatch):

@@ -1,4 +1,4 @@
-"""The fragments of the Django pages work in a project from `startproject`."""
+"""The fragments of the Django guide work in a project from `startproject`."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ def test_a_project_passes_its_tests_and_runs_workers(tmp_path, engine):
     output_of(tmp_path, DJANGO6_PYTHON, "-m", "django", "startproject", "shop", ".")
     append("settings", fragment("guides/django", "INSTALLED_APPS"))
     append("tasks", fragment("guides/django", "def sign_up"))
-    append("tasks", fragment("reference/django", "task_options"))
-    calls = fragment("guides/django", "get_result") + fragment("reference/django", ".cancel(")
+    append("tasks", fragment("guides/django", "task_options"))
+    calls = fragment("guides/django", "get_result") + fragment("guides/django", ".cancel(")
     append("tests", TESTS.format(test=fragment("guides/django", "Sandbox"), calls=calls))
     assert "Found 3 test" in output_of(tmp_path, DJANGO6_PYTHON, "manage.py", "test")
 
@@ -49,7 +49,7 @@ def test_a_project_passes_its_tests_and_runs_workers(tmp_path, engine):
     append("jobs", "from aegis_cluster import Worker", "jobs = Worker('jobs', 'all', lambda _: 7)")
     output_of(tmp_path, DJANGO6_PYTHON, "manage.py", "migrate")
     engine.create_topic("jobs")
-    command = [DJANGO6_PYTHON, *words_of(fragment("reference/django", "aegis_worker"))[1:]]
+    command = [DJANGO6_PYTHON, *words_of(fragment("guides/django", "shop.jobs:jobs"))[1:]]
     worker = subprocess.Popen(command, env=ENVIRONMENT | {"AEGIS_BOOTSTRAP": "./data"})
     try:
         assert engine.enqueue("jobs", 1).result(timeout=WAIT_MAX_S) == 7

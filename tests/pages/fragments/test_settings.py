@@ -32,7 +32,7 @@ def test_settings_of_listeners():
     assert config.asks_login("http")
     exception = fragment("operations/security", "without_login").removeprefix("[node]\n")
     assert node_config_of(NODE + exception, Path("node.toml")).without_login == ("kafka",)
-    listeners = fragment("reference/kafka-clients", "kafka_listeners")
+    listeners = fragment("reference/kafka", "kafka_listeners")
     without_kafka = secure.partition("\n")[2]
     config = node_config_of(NODE + listeners + without_kafka, Path("node.toml"))
     assert [listener.name for listener in config.kafka_listeners] == ["host"]
