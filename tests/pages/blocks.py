@@ -6,6 +6,8 @@
   output. `…` stands for any text. The output of a command without such lines is not checked.
 - Blocks without a language or in other languages are not run; `py` and `sh` mark fragments,
   which the tests in `fragments` run.
+- Nothing may print a warning, not even into a `.log` file, unless a `console` or `text` block of
+  the page shows that line. `warned` lists the warnings that depend on timing, which do not count.
 """
 
 from __future__ import annotations
@@ -18,8 +20,10 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from tests.pages.warned import recording, warnings_in
+
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Collection, Iterator, Mapping
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 AEGIS: Final = Path(sys.executable).with_name("aegis")
@@ -27,6 +31,7 @@ MARK: Final = "=== command "
 UNNAMED: Final = "block.py"
 ANYTHING: Final = "…"
 END_JOBS: Final = "trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT"
+TO_LOG: Final = re.compile(r">>? ?(\w+\.log)\b")
 LEADER: Final = re.compile(r"^(\d+ +node-)\d", re.MULTILINE)
 """The leader in a row of `aegis topic describe`. Any replica may have won the election."""
 
@@ -54,18 +59,40 @@ def moved(page: str, base_port: int) -> str:
 
 
 def run_page(page: str, directory: Path, left_out: Collection[str] = ()) -> None:
-    """Run all blocks in `directory`. Raises `AssertionError` if an output differs from the page.
+    """Run all blocks in `directory`. Raises `AssertionError` if an output differs from the page,
+    or contains a warning that the page does not show.
 
     left_out: commands of the page that are not run.
     """
     steps = [(command, shown) for command, shown in _steps(page) if command not in left_out]
-    lines = [f"echo '{MARK}{number}'\n{command}" for number, (command, _) in enumerate(steps)]
+    lines = [
+        f"echo '{MARK}{number}'\n{_keeping_logs(command)}{command}"
+        for number, (command, _) in enumerate(steps)
+    ]
     script = directory / ".page.sh"
     script.write_text("\n".join([END_JOBS, *lines]), encoding="utf-8")
-    printed = run(["bash", "-e", str(script)], directory)
+    printed, errors = _outputs_of(["bash", "-e", str(script)], directory, recording(directory))
     outputs = re.split(rf"^{MARK}\d+\n", printed, flags=re.MULTILINE)[1:]
     for (command, wanted), found in zip(steps, outputs, strict=True):
         assert not wanted or matches(wanted, found), f"$ {command}\n{found}\nshould be\n{wanted}"
+    names = {name for command, _ in steps for name in TO_LOG.findall(command)}
+    logs = [log.read_text("utf-8") for name in names for log in directory.rglob(f"{name}*")]
+    warnings = warnings_in("\n".join([printed, errors, *logs]), directory)
+    unshown = [line for line in warnings if not _shows(page, line)]
+    assert not unshown, "\n".join(["The page does not show these warnings:", *unshown])
+
+
+def _keeping_logs(command: str) -> str:
+    """Return the commands that save the logs which a command is about to overwrite."""
+    names = TO_LOG.findall(command)
+    return "".join(f"[ ! -e {name} ] || cat {name} >> {name}.earlier\n" for name in names)
+
+
+def _shows(page: str, line: str) -> bool:
+    """Return whether a page has a line of output, or at least three words of it around `…`."""
+    texts = (block.text for block in blocks(page) if block.language in {"console", "text"})
+    shown = (one for text in texts for one in text.splitlines())
+    return any(matches(one, line) for one in shown if len(re.findall(r"\w+", one)) >= 3)
 
 
 def _steps(page: str) -> Iterator[tuple[str, str]]:
@@ -93,10 +120,16 @@ def save(block: Block, directory: Path) -> str:
 
 def run(command: list[str], directory: Path, place: str = "") -> str:
     """Run a command that must succeed, and return its output."""
+    return _outputs_of(command, directory, {}, place)[0]
+
+
+def _outputs_of(
+    command: list[str], directory: Path, variables: Mapping[str, str], place: str = ""
+) -> tuple[str, str]:
     with subprocess.Popen(
         command,
         cwd=directory,
-        env=environment(),
+        env={**environment(), **variables},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -109,7 +142,7 @@ def run(command: list[str], directory: Path, place: str = "") -> str:
             os.killpg(process.pid, signal.SIGKILL)  # with the jobs that a page has started
             raise
     assert process.returncode == 0, f"{place}\n{command}\n{output}\n{errors}"
-    return output
+    return output, errors
 
 
 def commands(block: Block) -> list[tuple[str, str]]:

@@ -91,9 +91,8 @@ def test_the_programs_and_commands_of_a_page_work(page, is_whole, directory):
         text, directory, LEFT_OUT | {typed for block in sessions for typed, _ in commands(block)}
     )
     # Others may need a cluster, as those of the quickstart do once their directory has become one.
-    own_directory = re.compile(
-        r"Engine\.open\(" + ("" if page.stem == "quickstart" else "|default=")
-    )
+    calls = {"quickstart": "", "events": r"|Engine\.connect\("}.get(page.stem, "|default=")
+    own_directory = re.compile(r"Engine\.open\(" + calls)
     for program in sorted(directory.glob("*.py")):
         if is_whole and own_directory.search(program.read_text("utf-8")):
             run([sys.executable, program.name], directory, "when it runs again")
