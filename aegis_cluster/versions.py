@@ -5,7 +5,8 @@ written. Writers go back no further than to `FLOOR`: a node raises older data to
 it opens it. An upgraded cluster can go back to the previous release until somebody runs `aegis
 cluster finalize`, so a newer format is written only if `supports_feature` allows it.
 
-The page docs/internals/design/formats.md is made from these tables.
+Data without a version of its own, such as the state of stream processors, only gets additions
+(`FormatFeature`). docs/internals/design/backups.md#releases has the reasons for these rules.
 """
 
 from __future__ import annotations
@@ -223,7 +224,7 @@ def node_too_old_error(node: str, program: str) -> UnsupportedVersion:
 def skipped(node: str, program: str) -> str:
     """Return the advice about a node that is more than one release behind this one."""
     return (
-        f"{node} runs aegis-cluster {program}, which does not run beside {PROGRAM}. Stop all nodes"
+        f"{node} runs aegis-cluster {program}, which cannot run alongside {PROGRAM}. Stop all nodes"
         f" and start them with release {name_of(NEWEST)}. Or, to upgrade one node at a time, go"
         f" through release {name_of(release_of(program) + 1)}: install that on all nodes first,"
         " then the next one."
