@@ -428,6 +428,8 @@ class Shard:
             self.offsets.turn()
         if self.fetches.woken:
             self.fetches.turn()
+        if self.fetches.due_ms is not None and now_ms >= self.fetches.due_ms:
+            self.fetches.expire()
         if self.links.has_queued:
             self.links.flush()
 
@@ -462,9 +464,11 @@ class Shard:
     @property
     def next_turn_ms(self) -> int:
         """The latest time for the next turn if no input arrives."""
-        tick_ms = self._next_tick_ms()
-        hurry_ms = self.manager.hurry.due_ms
-        return tick_ms if hurry_ms is None or tick_ms < hurry_ms else hurry_ms
+        turn_ms = self._next_tick_ms()
+        for due_ms in (self.manager.hurry.due_ms, self.fetches.due_ms):
+            if due_ms is not None and due_ms < turn_ms:
+                turn_ms = due_ms
+        return turn_ms
 
     # ---- callbacks from the parts
 

@@ -63,6 +63,26 @@ def test_an_idle_shard_ticks_seldom_until_it_has_work(work: str) -> None:
     assert pause_ms(cluster, leader) == RAFT_TICK_MS
 
 
+def test_fetches_that_wait_for_less_than_a_tick_are_answered_on_time() -> None:
+    cluster = Cluster()
+    log_id = cluster.topic().partitions[0].log_id
+    leader = cluster.elect(log_id)
+    client = Client(cluster, leader)
+    client.stored(log_id, batch(b"0"))
+    cluster.tick(10)
+    begun_ms = cluster.now_ms
+    fetches = {ms: Fetch(ms, [FetchItem(log_id, 1, 1_000)]) for ms in (7, 5_000, 2)}
+    sent = {ms: client.send(fetch.api, list(fetch)) for ms, fetch in fetches.items()}
+    cluster.settle()
+    for ms in (2, 7):
+        assert client.reply(sent[ms]) is None
+        assert leader.alive.next_turn_ms == begun_ms + ms
+        cluster.now_ms = begun_ms + ms
+        cluster.settle()
+        assert client.reply(sent[ms]).code == 0
+    assert leader.alive.next_turn_ms == begun_ms + RAFT_TICK_MS
+
+
 def test_coordinators_do_not_take_an_idle_shard_for_a_stalled_one() -> None:
     assert min(2 * EXPIRE_EVERY_MS, STALL_MS) > IDLE_TICK_MS
 

@@ -35,6 +35,7 @@ from aegis_cluster.limits import (
     FETCH_WAIT_MS_MAX,
     FETCHES_PER_TURN,
     FRAME_BYTES_MAX,
+    RAFT_TICK_MS,
 )
 from aegis_cluster.wire.gap import without_gaps
 from aegis_cluster.wire.messages.quotas import Budget, Direction
@@ -152,6 +153,10 @@ class Fetches:
         self._in_sessions: dict[int, FetchCall] = {}
         """The waiting request of each session, by number."""
         self._deadlines: list[tuple[int, int, FetchCall]] = []
+        self._short_wait_until_ms = 0
+        """The latest deadline of a fetch that waits for less than a tick."""
+        self.due_ms: int | None = None
+        """When `expire` is due, if that cannot wait for the next tick."""
         self._count = 0
         self._acl_version = 0
         env.registry.register(
@@ -233,6 +238,9 @@ class Fetches:
             call.session.call = call.number
             self._in_sessions[call.number] = call
         heapq.heappush(self._deadlines, (call.deadline_ms, call.number, call))
+        if call.deadline_ms < now_ms + RAFT_TICK_MS:
+            self._short_wait_until_ms = max(self._short_wait_until_ms, call.deadline_ms)
+            self.due_ms = self._deadlines[0][0]
         if self._clients.capacity(call.client) <= 0:
             self._wait_for_capacity(call)
         elif call.quota is not None:
@@ -259,13 +267,19 @@ class Fetches:
         """Continue fetches whose clients have capacity again, and answer those that have timed
         out."""
         self.capacity_freed()
-        now_ms = self._env.now_ms
-        self._sessions.expire(now_ms)
-        while self._deadlines and self._deadlines[0][0] <= now_ms:
-            _, _, call = heapq.heappop(self._deadlines)
+        self._sessions.expire(self._env.now_ms)
+        self.expire()
+
+    def expire(self) -> None:
+        """Answer the fetches that have timed out."""
+        deadlines = self._deadlines
+        while deadlines and deadlines[0][0] <= self._env.now_ms:
+            _, _, call = heapq.heappop(deadlines)
             self._forget(call)
             if not call.done:
                 self._answer_empty(call)
+        has_short_wait = deadlines and deadlines[0][0] <= self._short_wait_until_ms
+        self.due_ms = deadlines[0][0] if has_short_wait else None
 
     def capacity_freed(self) -> None:
         """Continue fetches, in order, whose clients have capacity for answers again."""
