@@ -189,6 +189,19 @@ def test_a_model_that_changes_after_its_first_publish_is_checked_again():
         to_row(tree, 5)
 
 
+@pytest.mark.parametrize("slots", [False, True])
+def test_a_dataclass_with_other_attributes_has_its_fields_checked_by_its_plan(slots):
+    base = type("WithDict", (), {})
+    kind = make_dataclass("Price", [("amount", Decimal)], bases=(base,), slots=slots)
+    plan = planning.plan_of(kind)
+    for others in ({}, {"note": object()}):
+        good, bad = kind(Decimal(1)), kind(1.5)
+        for price in (good, bad):
+            vars(price).update(others)
+        assert codec.fits(plan, good)
+        assert not codec.fits(plan, bad)
+
+
 def test_a_planned_model_is_not_nested_deeper_than_readers_accept():
     tree = Tree()
     for _ in range(31):

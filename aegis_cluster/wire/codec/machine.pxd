@@ -50,6 +50,7 @@ cdef extern from "Python.h":
     int64_t floor "aegis_floor" (double number)
     bint is_finite "isfinite" (double number)
     bint is_ascii "PyUnicode_IS_ASCII" (object text)
+    void untrack "PyObject_GC_UnTrack" (object row)
     unsigned long thread_id "PyThread_get_thread_ident" ()
     int resize "PyByteArray_Resize" (object data, Py_ssize_t size) except -1
     object new_instance "aegis_new_instance" (type kind)

@@ -25,6 +25,10 @@ def count_brackets(text: bytes) -> int:
     return text.count(b"[") + text.count(b"{")
 
 
+def untrack(row: tuple[Any, ...]) -> None:
+    """In C, hide a tuple that cannot be part of a cycle from the garbage collector."""
+
+
 # ---- integers
 
 saturated: Final = operator.index

@@ -117,7 +117,7 @@ cdef class DictRule(Rule):
 
 cdef class FieldsRule(Rule):
     cdef tuple _names
-    cdef bint _in_dict
+    cdef bint _in_dict, _allows_others
 
     @cython.locals(held=dict, index=Size)
     cdef bint _admits(self, value, Size depth) except -1

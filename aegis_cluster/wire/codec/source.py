@@ -437,19 +437,28 @@ class FieldsRule(Rule):
     """For a model, with a plan for each of its fields.
 
     in_dict: the fields are all that its `__dict__` has, and are written from there.
+    allows_others: a model whose `__dict__` has other entries is read by its attributes instead.
     """
 
     def __init__(
-        self, kind: type, tests: Iterable[Callable[[Any], Any]], names: Iterable[str], in_dict: bool
+        self,
+        kind: type,
+        tests: Iterable[Callable[[Any], Any]],
+        names: Iterable[str],
+        in_dict: bool,
+        allows_others: bool = False,
     ) -> None:
         Rule.__init__(self, kind, tests)
         self._names = tuple(names)
         self._in_dict = in_dict
+        self._allows_others = allows_others
 
     def _admits(self, value: Any, depth: int) -> bool:
         held = value.__dict__ if self._in_dict else None
         if held is not None and len(held) != len(self._names):
-            return False
+            if not self._allows_others:
+                return False
+            held = None
         for index in range(len(self._names)):
             name = self._names[index]
             item = getattr(value, name, ...) if held is None else held.get(name, ...)
@@ -593,7 +602,9 @@ def usual_row(time_ms: int, value: Any, key: Any, headers: Any) -> Row | None:
             pairs = extended or ()
     except UnicodeEncodeError:
         return None
-    return time_ms, key, value, pairs
+    row = time_ms, key, value, pairs
+    machine.untrack(row)  # with a list of headers, waiting rows would cause full collections
+    return row
 
 
 def _add_headers(pairs: Headers, headers: dict[Any, Any]) -> bool:

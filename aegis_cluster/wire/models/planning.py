@@ -181,6 +181,12 @@ def _keeps_attributes(kind: Any, names: Iterable[str]) -> bool:
     return True
 
 
+def _has_fields_in_dict(kind: Any, names: Iterable[str]) -> bool:
+    """Reading fields from `__dict__` is faster than asking for each attribute."""
+    defaults = (getattr_static(kind, name, None) for name in names)
+    return bool(kind.__dictoffset__) and MemberDescriptorType not in map(type, defaults)
+
+
 class _Planner:
     def __init__(self, is_bare: bool) -> None:
         self._is_bare = is_bare
@@ -199,13 +205,16 @@ class _Planner:
         """
         if id(node) not in self._models:
             names = frozenset(fields)
-            in_dict = hasattr(kind, "__pydantic_fields_set__")
+            is_base_model = hasattr(kind, "__pydantic_fields_set__")
             tests = list(tests)
-            if self._is_bare and in_dict:
+            if self._is_bare and is_base_model:
                 tests.append(lambda model: names <= model.__pydantic_fields_set__)
             elif self._is_bare and kind.__dictoffset__:
                 tests.append(lambda model: names.issuperset(model.__dict__))
-            rule = codec.FieldsRule(kind, tests, map(sys.intern, fields), in_dict)
+            in_dict = is_base_model or _has_fields_in_dict(kind, names)
+            rule = codec.FieldsRule(
+                kind, tests, map(sys.intern, fields), in_dict, allows_others=not is_base_model
+            )
             self._models[id(node)] = (rule,)
             rule.parts.extend(map(self.plan, fields.values()))
         return self._models[id(node)]
