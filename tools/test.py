@@ -49,7 +49,7 @@ BEFORE_A_RELEASE: Final = {
 TIERS: Final = IN_CI | BEFORE_A_RELEASE
 WITHIN_ONE_PROCESS: Final = {"base", "unit", "simulation", "mistakes"}
 """The other tiers wait much, so they get more workers."""
-WITH_SERVERS: Final = {"databases", "release", "versions", "kubernetes"}
+WITH_SERVERS: Final = {"databases", "system", "release", "versions", "kubernetes"}
 
 _CODEC_USERS: Final = (
     "tests/wire",
