@@ -446,7 +446,7 @@ def kinds_of(of: type[Any], prefix: str) -> dict[str, OptionKind]:
     return kinds
 
 
-def build_table(of: type[Table], prefix: str, written: Mapping[str, RawSetting]) -> Table:
+def build_table[Table](of: type[Table], prefix: str, written: Mapping[str, RawSetting]) -> Table:
     kinds = kinds_of(of, prefix)
     for key, given in written.items():
         if key not in kinds:
@@ -454,7 +454,7 @@ def build_table(of: type[Table], prefix: str, written: Mapping[str, RawSetting])
     return _fill(of, prefix, written)
 
 
-def _fill(of: type[Table], prefix: str, written: Mapping[str, RawSetting]) -> Table:
+def _fill[Table](of: type[Table], prefix: str, written: Mapping[str, RawSetting]) -> Table:
     assert is_dataclass(of)
     values: dict[str, Any] = {}
     for item in fields(of):

@@ -160,7 +160,7 @@ def _tables_from_text(text: str) -> object:
 
     try:
         return tomllib.loads(f"tables = {text}")["tables"]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
 
 

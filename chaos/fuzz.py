@@ -61,7 +61,7 @@ def decoders(seed: int, seconds: float) -> int:
             try:
                 signal.alarm(2 * int(SECONDS_MAX))
                 try_one(name, random.Random(f"{name}/{number}"))
-            except (Exception, Endless):  # noqa: BLE001 - any error is a finding
+            except Exception, Endless:  # noqa: BLE001 - any error is a finding
                 traceback.print_exc()
                 print(f"FOUND in {name}: ./tools/fuzz --minutes 0.01 --seed {number}")
                 return 1

@@ -165,7 +165,7 @@ class Siege:
             try:
                 grown = process.memory_info().rss - base[process.pid]
                 waited_s = _waited_s(process)
-            except (psutil.NoSuchProcess, FileNotFoundError):
+            except psutil.NoSuchProcess, FileNotFoundError:
                 continue  # `_judge` reports it
             self._report.growth_bytes = max(self._report.growth_bytes, grown)
             stall_s = waited_s - self._waited_s.get(process.pid, waited_s)

@@ -116,7 +116,7 @@ def guarded(case: Case) -> Report:
         return row.run(case.seed)
     except (Runaway, MemoryError) as error:
         return Report(case.seed, Verdict.RUNAWAY, [f"{type(error).__name__}: {error}"])
-    except (InvariantBroken, Exception):  # noqa: BLE001 - each is a finding of this run
+    except InvariantBroken, Exception:  # noqa: BLE001 - each is a finding of this run
         return Report(case.seed, Verdict.CRASH, traceback.format_exc(limit=-8).splitlines())
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)

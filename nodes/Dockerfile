@@ -1,5 +1,5 @@
 # A node of Aegis Cluster; docker-compose.cluster.yml builds it from the top of the checkout.
-FROM python:3.12-slim AS build
+FROM python:3.15-slim AS build
 # The image has the compiled build. With --build-arg AEGIS_COMPILE= it has only the compiled codec, and with 0 neither.
 ARG AEGIS_COMPILE=1
 RUN if test "$AEGIS_COMPILE" != 0; then \
@@ -11,7 +11,7 @@ COPY aegis_cluster aegis_cluster
 # Backups in object stores, the dashboard and metrics, SQL, Parquet, connectors, and erasable events.
 RUN pip install --no-cache-dir --prefix=/installed ".[backup,crypto,http,mysql,parquet,postgres,sql]"
 
-FROM python:3.12-slim
+FROM python:3.15-slim
 COPY --from=build /installed /usr/local
 RUN useradd --system --uid 10001 aegis && install -d -m 755 -o aegis /var/lib/aegis /backups
 

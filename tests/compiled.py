@@ -48,7 +48,7 @@ if COMPILED:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None, None, None]:
+def pytest_runtest_call() -> Generator[None]:
     """Skip tests that pass a stand-in for a compiled class, or replace a method of an object."""
     try:
         return (yield)

@@ -55,7 +55,7 @@ def _keywords(function, annotation):
 def _arguments(function):
     try:
         parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return
     for parameter in parameters:
         yield parameter.name, (annotation := _text(parameter.annotation))

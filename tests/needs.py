@@ -29,7 +29,7 @@ NGINX = shutil.which("nginx") or shutil.which("/usr/sbin/nginx")
 PGBOUNCER = shutil.which("pgbouncer") or shutil.which("/usr/sbin/pgbouncer")
 NFT = shutil.which("nft") or shutil.which("/usr/sbin/nft")
 CONDA_PYTHON = Path(os.environ.get("AEGIS_OTHER_PYTHON") or f"{sys.prefix}/conda-python/bin/python")
-DJANGO6_PYTHON = Path(os.environ.get("AEGIS_DJANGO6_PYTHON") or f"{sys.prefix}/django6/bin/python")
+OTHER_PYTHON = Path(sys.prefix, "python-3.14", "bin", "python")
 
 
 def needs(tier: str, what: str, is_there: Callable[[], object]) -> pytest.MarkDecorator:
@@ -47,9 +47,7 @@ def needs_mysql(version: str = "9") -> pytest.MarkDecorator:
 
 
 needs_mariadb = needs("databases", "MariaDB", mariadb_server.is_there)
-needs_django6 = needs("databases", "Django 6 on Python 3.12", DJANGO6_PYTHON.exists)
-OTHER_PYTHON = DJANGO6_PYTHON.parents[2] / "python-3.12" / "bin" / "python"
-needs_other_python = needs("databases", "Python 3.12", OTHER_PYTHON.exists)
+needs_other_python = needs("databases", "Python 3.14", OTHER_PYTHON.exists)
 needs_pgbouncer = needs(
     "databases", "PostgreSQL and PgBouncer", lambda: PGBOUNCER and postgres_server.is_there()
 )

@@ -115,7 +115,7 @@ def test_python_is_searched_for_without_a_home_variable() -> None:
         is_new_enough() {{ false; }}
         find_python || true
     """
-    assert "No Python 3.11" in bash(script, PATH=os.environ["PATH"])
+    assert "No Python 3.15" in bash(script, PATH=os.environ["PATH"])
 
 
 def test_an_environment_is_updated_when_other_libraries_are_pinned(project: Path) -> None:

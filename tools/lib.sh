@@ -16,7 +16,7 @@ unset AEGIS_COMPILE # the environment has an editable installation
 say() { printf '%s\n' "$*" >&2; }
 
 is_new_enough() {
-    "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1
+    "$1" -c 'import sys; sys.exit(sys.version_info < (3, 15))' >/dev/null 2>&1
 }
 
 # Prints how many microseconds a Python needs for a fixed piece of work. Builds of the same version can
@@ -64,7 +64,7 @@ quickest() {
 # Prints the path of a Python that is new enough and can make environments, or says what is missing.
 find_python() {
     local candidate path found_old="" usable=()
-    for candidate in python3.13 python3.12 python3.11 python3 python /usr/bin/python3.1[1-9] \
+    for candidate in python3.15 python3 python /usr/bin/python3.1[5-9] \
         "${HOME:-}"/.pyenv/versions/*/bin/python3 /usr/local/bin/python3 /opt/*/bin/python3; do
         candidate=$(command -v "$candidate" 2>/dev/null) || continue
         if ! is_new_enough "$candidate"; then
@@ -81,8 +81,8 @@ print(os.path.realpath(sys.executable))' 2>/dev/null); then
         quickest "${usable[@]}"
         return 0
     fi
-    say "No Python 3.11 or newer was found${found_old:+ (only $found_old)}."
-    say "Install one (for example: apt install python3.11 python3.11-venv, or pyenv install 3.11)"
+    say "No Python 3.15 or newer was found${found_old:+ (only $found_old)}."
+    say "Install one (for example: uv python install 3.15, or pyenv install 3.15)"
     say "and run this again."
     return 1
 }
@@ -112,7 +112,7 @@ ensure_environment() {
     local extra=${1-test} python
     local stamp=$VENV/.aegis-stamp-$extra
     if [ -n "${AEGIS_PYTHON:-}" ] && ! is_new_enough "$AEGIS_PYTHON"; then
-        say "AEGIS_PYTHON names $AEGIS_PYTHON, which is not a Python 3.11 or newer. Install it, or name another."
+        say "AEGIS_PYTHON names $AEGIS_PYTHON, which is not a Python 3.15 or newer. Install it, or name another."
         return 1
     fi
     if ! is_ours "$VENV"; then

@@ -43,7 +43,7 @@ BEFORE_A_RELEASE: Final = {
     "mistakes": "each simulation finds a planted mistake",
     "compiled": "the modules that mypyc compiles, with a C compiler",
     "release": "what CI leaves out: more seeds, all planted mistakes, long runs on real nodes",
-    "versions": "oldest and newest libraries, further servers, peers, the optimized build",
+    "versions": "further servers, peers, the optimized build",
     "kubernetes": "the chart on a real Kubernetes, with no other test beside it",
 }
 TIERS: Final = IN_CI | BEFORE_A_RELEASE
@@ -164,9 +164,6 @@ def stages(chosen: Sequence[str], installs: bool, is_narrowed: bool = False) -> 
     if "kubernetes" in chosen:  # its pods come first on every core, so other tests would starve
         yield Stage("kubernetes", [pytest(["kubernetes"], workers=0)], has_servers=True)
     if "versions" in chosen:
-        for name, *options in (["oldest"], ["newest", "--newest"]):
-            step = Step(name, [str(ROOT / "tools/oldest"), *options, "-q"], is_pytest=True)
-            yield Stage(f"{name} libraries", [step], has_servers=True)
         yield Stage("optimized build", compiled([], 24, *_HOT, *_WARM))
     elif "compiled" in chosen:
         yield Stage("compiled", compiled(["--quick"], 4, *_HOT))

@@ -9,8 +9,9 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
+from aegis_cluster.basics import signatures
 from aegis_cluster.client.connection.in_flight import IN_FLIGHT, RequestCount
 from aegis_cluster.client.service import BackgroundPart, Service
 from aegis_cluster.client.session import CURRENT_FUNCTION_NAME
@@ -50,14 +51,14 @@ class Setup:
         return f"<Setup {getattr(self.function, '__name__', self.function)}>"
 
 
-Runnable: TypeAlias = (
+type Runnable = (
     BackgroundPart
     | Setup
     | Callable[[StreamingEngine], Awaitable[object]]
     | Callable[[], Awaitable[object]]
     | Coroutine[Any, Any, object]
 )
-Runnables: TypeAlias = Runnable | Sequence[Runnable | Sequence[Runnable]]
+type Runnables = Runnable | Sequence[Runnable | Sequence[Runnable]]
 
 
 def flatten_runnables(parts: Iterable[object]) -> Iterator[Any]:
@@ -113,7 +114,7 @@ async def run_function(work: Any, engine: StreamingEngine) -> Any:
 
 def accepts_arguments(function: Any, *arguments: object) -> bool:
     try:
-        inspect.signature(function).bind(*arguments)
+        signatures.signature(function).bind(*arguments)
     except TypeError:
         return False
     return True

@@ -15,7 +15,7 @@ import time
 import uuid
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -49,7 +49,6 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.base import Request
     from aegis_cluster.wire.protocol import Reply
 
-T = TypeVar("T")
 
 RENEW_S = 2.0
 PIN_S: Final = 2.0
@@ -220,7 +219,7 @@ async def ask_shard(
     return await link.request(request.api, request, deadline=deadline)
 
 
-def decode_part(reply: Reply, kind: type[T]) -> T:
+def decode_part[T](reply: Reply, kind: type[T]) -> T:
     """Decode the raw part of a reply. Raises `PeerViolation`."""
     try:
         return msgspec.msgpack.decode(buffer_at(reply.parts, 0, "content"), type=kind)

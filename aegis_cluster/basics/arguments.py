@@ -9,13 +9,11 @@ from __future__ import annotations
 import operator
 from collections.abc import Awaitable, Iterable
 from datetime import timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from aegis_cluster.basics.quantities import AmbiguousValue, is_number, parse_duration
 from aegis_cluster.basics.text.suggestions import is_series, iterable_hint
 from aegis_cluster.errors import Misuse
-
-T = TypeVar("T")
 
 _NUMBERS: Final = (int, float)
 INTEGER_MAX: Final = 2**63 - 1
@@ -25,7 +23,7 @@ SECONDS_MAX: Final = 366 * 86_400.0
 time."""
 
 
-def instance(value: T, kind: type[Any], what: str, hint: str) -> T:
+def instance[T](value: T, kind: type[Any], what: str, hint: str) -> T:
     """Return `value` if it is a `kind`. Raises `Misuse`.
 
     what: the name of the argument.
@@ -43,7 +41,7 @@ def subclass(value: object, base: type[Any], what: str) -> None:
         raise Misuse(f"{what} is {_given(value)}; give a class derived from {base.__name__}.")
 
 
-def engine(value: T, taker: str, otherwise: str = "") -> T:
+def engine[T](value: T, taker: str, otherwise: str = "") -> T:
     """Return `value` if it is an asyncio client (`StreamingEngine`), and not a blocking one of
     `aegis_cluster.sync`. Raises `Misuse`.
 

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from typing import Final, Generic, TypeVar
+from typing import Final, TypeVar
 
 K = TypeVar("K")
 
 KEPT_MIN: Final = 8
 
 
-class ChangedKeys(Generic[K]):
+class ChangedKeys[K]:
     """The keys of a table's latest changes.
 
     version: the table's version, which only rises.

@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from heapq import heapify, heappop, heappush
 from itertools import count
-from typing import Final, Generic, TypeVar
-
-K = TypeVar("K")
+from typing import Final
 
 STALE_MIN: Final = 16
 """The heap is rebuilt once its stale entries outnumber the valid ones by this many."""
 
 
-class Deadlines(Generic[K]):
+class Deadlines[K]:
     """At most one deadline for each key, on any clock. Equal deadlines keep their order."""
 
     def __init__(self, deadlines: Iterable[tuple[K, int]] = ()) -> None:

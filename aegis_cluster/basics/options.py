@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, dataclass, field, fields
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.quantities import (
@@ -26,7 +26,6 @@ from aegis_cluster.errors import ConfigError, Misuse
 if TYPE_CHECKING:
     from enum import Enum
 
-T = TypeVar("T")
 
 UNLIMITED: Final = "unlimited"
 
@@ -103,7 +102,7 @@ def check_names(options: Mapping[str, Any], known: list[str]) -> None:
             )
 
 
-def parse_options(kind: type[T], config: T | None, options: Mapping[str, Any]) -> T:
+def parse_options[T](kind: type[T], config: T | None, options: Mapping[str, Any]) -> T:
     """The options of a call, from an object or from keywords. Raises `Misuse` if both are given or
     a keyword is unknown, and `ConfigError` for a value that is not allowed."""
     if config is None:

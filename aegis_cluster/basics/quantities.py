@@ -13,15 +13,15 @@ from __future__ import annotations
 import re
 from datetime import timedelta
 from numbers import Real
-from typing import Final, NamedTuple, TypeAlias, TypeGuard
+from typing import Final, NamedTuple, TypeGuard
 
-Seconds: TypeAlias = "float | str | timedelta"
+type Seconds = float | str | timedelta
 """A duration: 30, "30s", or a `timedelta`."""
-Span: TypeAlias = "str | timedelta"
+type Span = str | timedelta
 """A duration that needs a unit, because a bare number could also be a timestamp."""
-Timeout: TypeAlias = "Seconds | None"
+type Timeout = Seconds | None
 """The longest time that a call may take; None: its default."""
-Size: TypeAlias = "int | str"
+type Size = int | str
 """Bytes: 1024, or "1KB"."""
 
 SIZE_ALLOWED: Final = 'a size such as "512KB", "1MB" or "2GB" (1 KB = 1024 bytes)'

@@ -86,7 +86,7 @@ async def _pipeline(
 
 async def _in_transactions(
     stage: Stage, subscriber: Subscriber, topic: str, name: str
-) -> AsyncGenerator[int, None]:
+) -> AsyncGenerator[int]:
     async with stage.engine.producer(ProducerConfig(transactional_id=name)) as producer:
         while True:
             count = 0
@@ -99,9 +99,7 @@ async def _in_transactions(
             yield count
 
 
-async def _plainly(
-    stage: Stage, subscriber: Subscriber, topic: str, _: str
-) -> AsyncGenerator[int, None]:
+async def _plainly(stage: Stage, subscriber: Subscriber, topic: str, _: str) -> AsyncGenerator[int]:
     async with stage.engine.producer() as producer:
         while True:
             handled: list[ReceivedMessage] = []

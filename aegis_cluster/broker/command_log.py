@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from aegis_cluster.broker.replica.state_machine import SliceLoader, StateMachine
 from aegis_cluster.errors import AegisError, CorruptRecord, NotLeader, ProducerFenced
@@ -59,11 +59,10 @@ class TableAhead(CommandTable, Protocol):
         """Return the state after these commands, without changing `state`."""
 
 
-T = TypeVar("T", bound=CommandTable)
 A = TypeVar("A", bound=TableAhead)
 
 
-class CommandStateMachine(StateMachine, Generic[T]):
+class CommandStateMachine[T: CommandTable](StateMachine):
     """The committed table of one partition.
 
     new: creates an empty table.
@@ -149,11 +148,10 @@ class SpeculativeStateMachine(CommandStateMachine[A]):
 
 # ---- coordinators
 
-F = TypeVar("F", bound=CommandStateMachine[Any])
 G = TypeVar("G", bound=SpeculativeStateMachine[Any])
 
 
-class Coordinator(Generic[F]):
+class Coordinator[F: CommandStateMachine[Any]]:
     """Decides, appends and answers for one partition during one term of its leadership."""
 
     def __init__(self, partition: Partition, state_machine: F) -> None:
@@ -279,10 +277,7 @@ class SpeculativeCoordinator(Coordinator[G]):
         self.refuse_on_commit(self.state_machine.index_of(name), exchange, error)
 
 
-C = TypeVar("C", bound=Coordinator[Any])
-
-
-class Coordinators(Generic[C]):
+class Coordinators[C: Coordinator[Any]]:
     """The coordinators of one topic's partitions that this shard leads."""
 
     def __init__(self, env: Environment, topic: str) -> None:

@@ -60,7 +60,7 @@ class RollbackDetector:
         version = versions.DISK_MARKS.newest
         try:
             return read_typed(disk, self._path, kind=MARKS_NAME, version=version, shape=DiskMarks)
-        except (FileNotFoundError, CorruptLog):
+        except FileNotFoundError, CorruptLog:
             return DiskMarks()
 
     # ---- greetings

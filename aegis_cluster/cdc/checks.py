@@ -6,7 +6,7 @@ A start, `aegis cdc check`, `aegis plan` and `aegis doctor` all get them from th
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from aegis_cluster.cdc.names import captured_in, is_pattern, normalize_case
 from aegis_cluster.cdc.selection import CDCConfig, text_on_key
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.source import Source
     from aegis_cluster.schemas.catalog import Catalog
 
-Area: TypeAlias = Literal["server", "rights", "tables", "mirrors", "creates", "writes"]
-Level: TypeAlias = Literal["ok", "note", "warning", "problem"]
+type Area = Literal["server", "rights", "tables", "mirrors", "creates", "writes"]
+type Level = Literal["ok", "note", "warning", "problem"]
 
 
 class CaptureCheck(NamedTuple):

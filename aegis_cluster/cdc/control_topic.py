@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import shlex
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.wire.records import Record
 
-T = TypeVar("T")
 POLL_S: Final = 0.5
 STATUS: Final = "status"
 COMMAND: Final = "command"
@@ -168,7 +167,7 @@ async def store(
         await engine.publish(topic, Message(key=f"{kind}/{name}", payload=payload))
 
 
-async def load(engine: StreamingEngine, kind: str, name: str, form: type[T]) -> T | None:
+async def load[T](engine: StreamingEngine, kind: str, name: str, form: type[T]) -> T | None:
     """Return one message in a form of msgspec; None if it is absent, hidden or malformed."""
     with contextlib.suppress(Forbidden, msgspec.ValidationError):
         if (message := (await newest(engine, kind, feed_in(name))).get(name)) is not None:

@@ -197,7 +197,7 @@ class FeedPublisher(FeedFollower):
             async with producer.transaction(subscriber) as tx:
                 sent = [await self._send(tx, item) for item in items]
                 await tx.send_offsets(subscriber)
-        except (TransactionAborted, ProducerFenced):
+        except TransactionAborted, ProducerFenced:
             self._timeouts += self._engine.cluster.now() - begun >= TIMEOUTS.pause_s(self._timeouts)
             raise
         self.published += sum(sent)

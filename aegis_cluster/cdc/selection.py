@@ -76,7 +76,7 @@ class CDCConfig:
         if self.operations is not None:
             try:
                 wanted = frozenset(map(Operation, self.operations))
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 wanted = frozenset()
             if not wanted:
                 some = "a list of some of Operation.INSERT, UPDATE, DELETE and TRUNCATE"

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.names import Tables
     from aegis_cluster.cdc.progress import SnapshotProgress
 
-T = TypeVar("T")
 NEW_FEED_ADVICE: Final = "Give the source another name, so that it begins a new feed."
 RESNAPSHOT_ADVICE: Final = "To read all rows again, start the source with on_lost_slot='snapshot'."
 CHUNK_BYTES: Final = 1 << 20
@@ -103,7 +102,7 @@ class BatchBoundary(NamedTuple):
     passes: Mapping[str, float] = {}
 
 
-def marks_of(
+def marks_of[T](
     points: Sequence[PartitionResumeState], decoder: msgspec.msgpack.Decoder[T]
 ) -> dict[int, T]:
     """Return the marks of those partitions that have one. Raises `SourceError` if they are not in

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import msgspec
 
@@ -75,12 +75,11 @@ class LogReader(Database, Protocol):
         """Whether the feed has recorded a requested snapshot, which then survives any crash."""
 
 
-D = TypeVar("D", bound=Database)
 L = TypeVar("L", bound=LogReader)
 T = TypeVar("T")
 
 
-class SourceThread(Generic[D]):
+class SourceThread[D: Database]:
     """The base of all sources: a name, a thread, and a database that the thread uses."""
 
     def __init__(self, name: str) -> None:

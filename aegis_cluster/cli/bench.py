@@ -8,7 +8,6 @@ import signal
 import tempfile
 from collections.abc import Coroutine
 from pathlib import Path
-from typing import TypeVar
 
 import click
 
@@ -21,8 +20,6 @@ from aegis_cluster.cli.output.terminal import note, write
 from aegis_cluster.cli.paths import UserPath
 from aegis_cluster.errors import ConfigError
 from aegis_cluster.host import system
-
-Result = TypeVar("Result")
 
 QUICK_SECONDS = 2.0
 
@@ -116,7 +113,7 @@ def bench(
     note(f"Written to {output}/: bench.json, bench.md, bench.png")
 
 
-def run_until_sigterm(work: Coroutine[None, None, Result]) -> Result:
+def run_until_sigterm[Result](work: Coroutine[None, None, Result]) -> Result:
     """Let SIGTERM end it like Ctrl-C, so that the nodes are stopped."""
 
     async def run_it() -> Result:

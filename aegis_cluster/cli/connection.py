@@ -53,7 +53,6 @@ BOOTSTRAP_VARIABLE = "AEGIS_BOOTSTRAP"
 _SECURITY: Final = "aegis_cluster.security"
 
 Command = TypeVar("Command", bound=Callable[..., Any])
-Result = TypeVar("Result")
 Output = tuple[Any, str | list[str] | Callable[[], None]]
 """The result of a command: a value for `--json`, and for people one line, several, or a function
 that prints them."""
@@ -147,12 +146,12 @@ def timeout_option(default: str = _USUAL_TIMEOUT) -> Callable[[Command], Command
     )
 
 
-def json_option(command: Command) -> Command:
+def json_option[Command: Callable[..., Any]](command: Command) -> Command:
     """Give a command the option `--json`, as `as_json`."""
     return click.option("--json", "as_json", is_flag=True, help="Print JSON, for scripts.")(command)
 
 
-def bootstrap_option(command: Command) -> Command:
+def bootstrap_option[Command: Callable[..., Any]](command: Command) -> Command:
     """Give a command `--bootstrap`. Its default is the environment, then the project's file, then
     the project's nodes.
 
@@ -195,7 +194,7 @@ def _project_place() -> Path | str | None:
     return None
 
 
-def secret_option(command: Command) -> Command:
+def secret_option[Command: Callable[..., Any]](command: Command) -> Command:
     """Give a command `--secret-file`, which reaches `settings`."""
     text = "A file with the cluster's secret.  [env: AEGIS_SECRET_FILE, or AEGIS_SECRET]"
     return _security_option("--secret-file", "secret_file", help=text)(command)
@@ -371,18 +370,20 @@ def cluster_status(bootstrap: str | None, timeout: float) -> dict[str, Any]:
     return asyncio.run(_ask(cluster_status, bootstrap, timeout))
 
 
-async def send_request(ask: Callable[..., Coroutine[Any, Any, Result]]) -> Result:
+async def send_request[Result](ask: Callable[..., Coroutine[Any, Any, Result]]) -> Result:
     """Send a request to the nodes of the cluster that the running command uses."""
     given = click.get_current_context().params
     return await _ask(ask, given["bootstrap"], given["timeout_ms"] / 1000)
 
 
-async def ask_here(ask: Callable[..., Coroutine[Any, Any, Result]], timeout: float) -> Result:
+async def ask_here[Result](
+    ask: Callable[..., Coroutine[Any, Any, Result]], timeout: float
+) -> Result:
     """Send a request to the nodes of this directory, whatever the environment names."""
     return await _ask(ask, None, timeout)
 
 
-async def _ask(
+async def _ask[Result](
     ask: Callable[..., Coroutine[Any, Any, Result]], bootstrap: str | None, timeout: float
 ) -> Result:
     if (directory := _directory_in(bootstrap)) is not None:

@@ -28,7 +28,7 @@ async def contents_of(engine: StreamingEngine, topic: str) -> str:
     """Say what a topic holds, and who has not read all of it. Raises `TopicNotFound`."""
     try:
         bounds = (await engine.offsets(topic, timeout=COUNT_S)).values()
-    except (RequestTimeout, Unavailable):
+    except RequestTimeout, Unavailable:
         return f"{topic} has an unknown number of messages."
     count = sum(each.high_watermark - each.log_start for each in bounds)
     sentence = f"{topic} has {pluralize(count, 'message')}"

@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from operator import length_hint
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, SupportsIndex, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, SupportsIndex, TypeVar
 
 from aegis_cluster.client.session import CALLING_THREAD
 from aegis_cluster.host import interruptions, python_internals
@@ -34,7 +34,7 @@ _SYS: Final = vars(sys)
 """Has in `last_value` the last exception that the interpreter or a notebook has shown."""
 
 
-class DeliveryTracker(Generic[T]):
+class DeliveryTracker[T]:
     """The items that a reader has returned last, until the program asks for more.
 
     on_doubt: called when the items may be unfinished, also by a signal's handler.
@@ -334,7 +334,7 @@ class LoopIterator:
             self._delivery.loop_ended(loop, python_internals.calling_frame())
 
 
-class ItemIterator(LoopIterator, Generic[T]):
+class ItemIterator[T](LoopIterator):
     """The iterator of `for`. It can be used again after an error.
 
     step: returns the next item, or raises `StopIteration`.
@@ -374,7 +374,7 @@ class AsyncLoopIterator(LoopIterator):
         """Do nothing. Programs call this as they do for a generator."""
 
 
-class AsyncItemIterator(AsyncLoopIterator, Generic[T]):
+class AsyncItemIterator[T](AsyncLoopIterator):
     """The iterator of `async for`. It can be used again after an error or a timeout.
 
     step: returns the next item, or raises `StopAsyncIteration`.

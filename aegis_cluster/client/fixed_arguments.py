@@ -65,7 +65,7 @@ def copies_args(**fix_by_name: Fix) -> Callable[[Method], Method]:
                     keywords[name] = fix_by_name[name](value)
             return method(*arguments, **keywords)
 
-        return cast("Method", python_internals.mark_coroutine_function(call))
+        return cast("Method", inspect.markcoroutinefunction(call))
 
     return decorate
 
@@ -88,7 +88,7 @@ as_messages: Final = _on_first_use("client.fixed_messages", "fixed_messages")
 copies_messages: Final = copies_args(messages=as_messages, keys=shallow_copy)
 
 
-def copies_message(method: Method) -> Method:
+def copies_message[Method: Callable[..., Any]](method: Method) -> Method:
     """Do what `copies_args` does for a method with the signature of `publish`. Naming each
     keyword is several times as fast as passing on `**keywords`."""
 
@@ -119,4 +119,4 @@ def copies_message(method: Method) -> Method:
             timeout=timeout,
         )
 
-    return cast("Method", python_internals.mark_coroutine_function(call))
+    return cast("Method", inspect.markcoroutinefunction(call))

@@ -10,7 +10,7 @@ import os
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from aegis_cluster.basics.project import (
     NODES_DIRECTORY,
@@ -24,7 +24,7 @@ from aegis_cluster.client.connection.cluster import addresses_of
 from aegis_cluster.config import StreamingConfig, load_streaming_config
 from aegis_cluster.errors import ConfigError
 
-Location: TypeAlias = "str | os.PathLike[str] | Sequence[str]"
+type Location = str | os.PathLike[str] | Sequence[str]
 
 BOOTSTRAP_VARIABLE: Final = "AEGIS_BOOTSTRAP"
 NO_PLACE: Final = (

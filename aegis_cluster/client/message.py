@@ -18,8 +18,6 @@ from typing import (
     Literal,
     NamedTuple,
     Protocol,
-    TypeAlias,
-    TypeVar,
 )
 
 from aegis_cluster.basics import arguments
@@ -49,7 +47,6 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.records import RecordColumns
     from aegis_cluster.wire.types import Key
 
-M = TypeVar("M", bound="Message")
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 RESERVED_HEADERS: Final = ("aegis", "aegis-key", "aegis-types", TASK_HEADER)
@@ -63,7 +60,7 @@ NOT_DELIVERED: Final = "This message was not read by a subscriber, so it cannot 
 now_ms: Final = codec.now_ms
 
 
-def _requires_payload(message: type[M]) -> type[M]:
+def _requires_payload[M: "Message"](message: type[M]) -> type[M]:
     """Refuse `Message("hello")`, which has a key and no payload.
 
     The signature distinguishes `Message("hello")` from `Message(key="hello")` without `*args`,
@@ -450,7 +447,7 @@ class Offset:
                 return high_watermark if at_time is None else at_time
 
 
-StartAt: TypeAlias = Offset | Literal["earliest", "latest"] | datetime
+type StartAt = Offset | Literal["earliest", "latest"] | datetime
 """The forms in which calls take an `Offset`."""
 
 

@@ -127,7 +127,7 @@ def _decoded_fields(message: ReceivedMessage, stored: ReceivedMessage) -> dict[s
             fields["decoded"] = value
     try:
         return fields and fields | {"checksums": {name: checksum(fields[name]) for name in fields}}
-    except (ValueError, RecursionError):  # such as half a surrogate pair; the bytes are still shown
+    except ValueError, RecursionError:  # such as half a surrogate pair; the bytes are still shown
         return {}
 
 
@@ -202,7 +202,7 @@ def read_message_leniently(fields: Any) -> Any:
     if fields.get("timestamp") is not None:
         try:
             time = datetime.fromisoformat(fields["timestamp"])
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise ValueError(
                 "has a timestamp that is no time, such as 2026-01-31T12:00:00Z"
             ) from None

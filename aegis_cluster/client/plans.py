@@ -17,14 +17,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal
 
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.outdated import refuse_line
 
-Outcome: TypeAlias = Literal["kept", "migrated", "recomputed", "rejected"]
-OnEdit: TypeAlias = Literal["rebuild", "refuse"] | None
-Definition: TypeAlias = dict[str, Any]
+type Outcome = Literal["kept", "migrated", "recomputed", "rejected"]
+type OnEdit = Literal["rebuild", "refuse"] | None
+type Definition = dict[str, Any]
 """A value of JSON, without passwords."""
 
 REPLACED_KEPT: Final = 32

@@ -24,7 +24,6 @@ from typing import (
     ClassVar,
     Concatenate,
     Final,
-    Generic,
     ParamSpec,
     Self,
     TypeVar,
@@ -44,7 +43,6 @@ if TYPE_CHECKING:
     from aegis_cluster.client.health import Health
 
 Inner = TypeVar("Inner")
-ForkSafe = TypeVar("ForkSafe", bound="Blocking[Any]")
 P = ParamSpec("P")
 T = TypeVar("T")
 Method = Callable[Concatenate[Any, P], T]
@@ -259,7 +257,7 @@ RENEWAL_LOCK: Final = greenlets.ProcessLock()
 """Held while a blocking object gets another inner one."""
 
 
-class Blocking(Generic[Inner]):
+class Blocking[Inner]:
     """The blocking form of an object that belongs to the event loop."""
 
     _inherited: ClassVar[list[object]] = []
@@ -306,12 +304,12 @@ def portal_of(form: Blocking[Any]) -> Portal:
     return form._portal  # noqa: SLF001
 
 
-def async_object_of(form: Blocking[Inner]) -> Inner:
+def async_object_of[Inner](form: Blocking[Inner]) -> Inner:
     """The object that a blocking one stands for."""
     return form._inner  # noqa: SLF001
 
 
-def renew_after_fork(form: Blocking[Inner], again: Callable[[], Blocking[Inner]]) -> None:
+def renew_after_fork[Inner](form: Blocking[Inner], again: Callable[[], Blocking[Inner]]) -> None:
     """Let a forked process make an equal object by this function."""
     form._recreate = again  # noqa: SLF001
 
@@ -362,7 +360,7 @@ class BlockingJob(BlockingContext[Inner]):
         return self
 
 
-def blocking_wrapped(
+def blocking_wrapped[T, **P](
     kind: Callable[[Portal, Any], T], method: Callable[Concatenate[Any, P], Any]
 ) -> Method[P, T]:
     """Turn a method into one that blocks and returns the blocking form of its result."""
@@ -375,7 +373,7 @@ def blocking_wrapped(
     return call
 
 
-def blocking_fork_safe(
+def blocking_fork_safe[ForkSafe: "Blocking[Any]", **P](
     kind: Callable[[Portal, Any], ForkSafe], method: Callable[Concatenate[Any, P], Any]
 ) -> Method[P, ForkSafe]:
     """Like `blocking_wrapped`, for an object that a forked process can go on to use."""
@@ -390,7 +388,7 @@ def blocking_fork_safe(
     return call
 
 
-def blocking_wrapped_list(
+def blocking_wrapped_list[T, **P](
     kind: Callable[[Portal, Any], T], method: Callable[Concatenate[Any, P], Any]
 ) -> Method[P, list[T]]:
     """Turn a method into one that blocks and returns the blocking forms of several objects."""
@@ -399,17 +397,17 @@ def blocking_wrapped_list(
     )
 
 
-def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Method[P, T]:
+def blocking[**P, T](method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Method[P, T]:
     """Turn a coroutine method into one that waits for its result."""
     return blocking_wrapped(lambda _, result: result, method)
 
 
-def on_event_loop(method: Callable[Concatenate[Any, P], T]) -> Method[P, T]:
+def on_event_loop[**P, T](method: Callable[Concatenate[Any, P], T]) -> Method[P, T]:
     """Turn a plain method into one that runs on the loop of its object."""
     return blocking_wrapped(lambda _, result: result, method)
 
 
-def blocking_close(
+def blocking_close[**P](
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, object]],
 ) -> Method[P, None]:
     """Turn a coroutine method that closes an object into one that waits for its end."""
@@ -421,7 +419,7 @@ def blocking_close(
     return call
 
 
-def blocking_iterator(
+def blocking_iterator[**P, T](
     method: Callable[Concatenate[Any, P], AsyncIterator[T]],
 ) -> Method[P, Iterator[T]]:
     """Turn a method for `async for` into one for `for`."""
@@ -434,19 +432,19 @@ def blocking_iterator(
     return call
 
 
-def _stepped(portal: Portal, steps: AsyncIterator[T]) -> Iterator[T]:
+def _stepped[T](portal: Portal, steps: AsyncIterator[T]) -> Iterator[T]:
     while (item := portal.run(next_of(steps))) is not None:
         yield item
 
 
-class ReadProperty(Generic[T]):
+class ReadProperty[T]:
     """The declared type of a property that `loop_property` returns."""
 
     def __get__(self, instance: object, owner: type[Any]) -> T:
         raise NotImplementedError
 
 
-def loop_property(of: Callable[[Any], T]) -> ReadProperty[T]:
+def loop_property[T](of: Callable[[Any], T]) -> ReadProperty[T]:
     """Turn a property into one that is read on the loop.
 
     of: the property of the inner class.
@@ -533,7 +531,7 @@ def health_through(owner: Blocking[Any], ask: Callable[[], Coroutine[Any, Any, H
     return portal.run(ask())
 
 
-def blocking_health_check(
+def blocking_health_check[**P](
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, Health]],
 ) -> Method[P, Health]:
     """Turn a `healthy` into one that blocks; see `health_through`."""

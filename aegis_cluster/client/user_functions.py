@@ -18,14 +18,14 @@ from contextvars import ContextVar
 from functools import cache, partial
 from itertools import starmap
 from types import AsyncGeneratorType, CoroutineType, FrameType, FunctionType, GeneratorType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import python_internals
 from aegis_cluster.wire.copies import SCALARS, copy_value
 
-Function: TypeAlias = Callable[..., Any]
-ResultHandler: TypeAlias = Callable[[Any, Function], Any]
+type Function = Callable[..., Any]
+type ResultHandler = Callable[[Any, Function], Any]
 """Gets a result and its function, and returns what the caller keeps. Raises `Misuse`."""
 
 _NOT_AWAITABLE: Final = SCALARS | {dict, list, tuple}

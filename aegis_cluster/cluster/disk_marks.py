@@ -50,7 +50,7 @@ class DiskMarks(msgspec.Struct, frozen=True):
     forgotten: int = 0
     seen: tuple[SeenMark, ...] = ()
 
-    def advanced(self, me: Member, run: str) -> "DiskMarks":
+    def advanced(self, me: Member, run: str) -> DiskMarks:
         """Return these with a new mark of this run."""
         mark = DiskMark(me.incarnation, run, self.own[-1].number + 1 if self.own else 1)
         own_marks = (*(earlier for earlier in self.own if earlier.run != run), mark)
@@ -74,7 +74,7 @@ class DiskMarks(msgspec.Struct, frozen=True):
         """Return the marks that were seen of a shard, one for each incarnation."""
         return [seen.mark for seen in self.seen if (seen.node, seen.shard) == (node, shard)]
 
-    def having_seen(self, node: int, shard: int, mark: DiskMark) -> "DiskMarks":
+    def having_seen(self, node: int, shard: int, mark: DiskMark) -> DiskMarks:
         """Return these with a mark of another shard, unless a later one is known."""
         known = self.of(node, shard)
         if any(

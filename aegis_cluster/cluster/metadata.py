@@ -325,7 +325,7 @@ class _Codec(commands.CommandCodec):
         declared = fields(kind)
         if not 0 <= len(declared) - len(values) <= kind.omits_empty_end:
             raise ValueError(f"{tag} has {len(declared)} fields, not {len(values)}")
-        return kind(*map(_typed, (field.type for field in declared), values))
+        return kind(*map(_typed, (field.type for field in declared), values, strict=False))
 
 
 def _typed(kind: Any, value: Any) -> Any:

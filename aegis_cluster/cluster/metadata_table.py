@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from aegis_cluster import versions
 from aegis_cluster.basics.changes import ChangedKeys
@@ -83,8 +83,6 @@ from aegis_cluster.wire.messages.quotas import Entity, Quota
 from aegis_cluster.wire.messages.tokens import Token
 from aegis_cluster.wire.messages.users import User, user_to_fields
 from aegis_cluster.wire.protocol import convert
-
-K = TypeVar("K")
 
 SLICE_ENTRIES = 500
 """The most partitions, users, or logs with other initial members, in one slice (chunk) of a
@@ -513,7 +511,7 @@ class TableLoader:
         table.begin_changes()  # the commands that led here are not known
 
 
-def _add(counts: Counter[K], key: K, step: int) -> None:
+def _add[K](counts: Counter[K], key: K, step: int) -> None:
     counts[key] += step
     if not counts[key]:
         del counts[key]

@@ -11,11 +11,9 @@ from collections.abc import Callable, Iterator
 from copy import copy
 from dataclasses import field, fields
 from functools import cache, partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from aegis_cluster.wire.protocol import convert
-
-T = TypeVar("T")
 
 
 class Rows(NamedTuple):
@@ -45,7 +43,7 @@ def keyed(key: str, write: Callable[[Any], Any], read: Callable[[Any], Any]) -> 
     return Rows(lambda _, value: write(value), lambda row: (getattr(item := read(row), key), item))
 
 
-def stored(default: T, slice: str | None, rows: Rows | None = None, *, is_restored: bool) -> T:
+def stored[T](default: T, slice: str | None, rows: Rows | None = None, *, is_restored: bool) -> T:
     """Declare a field of a dataclass.
 
     slice: the name of its slice; None if the table computes the field from others.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 _POSTGRES: Final = re.compile(r"postgres(ql)?://|(.* )?(host|hostaddr|dbname|service) ?=")
 _SQLITE: Final = re.compile(r"^sqlite:(///?)?")
@@ -60,7 +60,7 @@ class HasAddress:
     _address: Address
 
 
-DatabaseLocation: TypeAlias = str | os.PathLike[str] | HasAddress
+type DatabaseLocation = str | os.PathLike[str] | HasAddress
 
 
 def quoted(name: str) -> str:

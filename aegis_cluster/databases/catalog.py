@@ -13,15 +13,15 @@ import hashlib
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import IntEnum
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from aegis_cluster.databases.errors import error_line, is_driver_error, is_unavailable
 
-Execute: TypeAlias = Callable[..., Any]
+type Execute = Callable[..., Any]
 """Runs a statement with its parameters in the open transaction, and returns its cursor."""
-Object: TypeAlias = tuple[int, int]
+type Object = tuple[int, int]
 """The oid of a catalog, and that of a row in it."""
-Key: TypeAlias = tuple[str, str]
+type Key = tuple[str, str]
 """An object and its part, such as `("table items", "policy own")`. The object itself is ``""``."""
 RELATIONS: Final = 1259
 """The oid of `pg_class`."""

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from enum import Enum, auto
 from functools import cache
-from typing import Final, TypeVar
+from typing import Final
 
 from aegis_cluster.errors import AegisError, SourceError, SourceUnavailable
 
 # One of this package's errors, as opposed to a driver's.
-Own = TypeVar("Own", bound=AegisError)
 
 
 class ErrorCategory(Enum):
@@ -130,7 +129,7 @@ def lacks_schema(search_path: str) -> str:
     )
 
 
-def with_driver_class(cause: BaseException | None, error: Own) -> Own:
+def with_driver_class[Own: AegisError](cause: BaseException | None, error: Own) -> Own:
     """Return an error that also has the class and the codes of the driver's error behind it.
     Programs catch that class where earlier releases have let it through."""
     if cause is None or not is_driver_error(cause):

@@ -13,18 +13,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Hashable
-from typing import Generic, TypeVar
 
 from aegis_cluster.limits import MIB
-
-T = TypeVar("T")
 
 LOSS_CHECK_INTERVAL_S = 5.0
 """An idle writer compares the positions at this interval."""
 RECENT_BYTES = 16 * MIB
 
 
-class RecentWrites(Generic[T]):
+class RecentWrites[T]:
     """The last writes of a worker's sinks, each with the positions before and after it."""
 
     def __init__(self) -> None:

@@ -13,9 +13,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from time import monotonic
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 QUIET_S = 20.0
 """The server is asked about a statement that has taken this long."""
@@ -100,7 +98,7 @@ def _shut_down(descriptor: int) -> None:
         borrowed.detach()
 
 
-def call_with_timeout(seconds: float, work: Callable[[], T]) -> T:
+def call_with_timeout[T](seconds: float, work: Callable[[], T]) -> T:
     """Call a function that may never return. Raises `TimeoutError`, and leaves its thread."""
     done: Future[T] = Future()
 

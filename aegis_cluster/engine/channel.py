@@ -10,8 +10,6 @@ from typing import (
     Any,
     Concatenate,
     Generic,
-    ParamSpec,
-    TypeVar,
     Unpack,
     overload,
 )
@@ -40,11 +38,7 @@ if TYPE_CHECKING:
     )
 
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
-
-def _on_topic(
+def _on_topic[**P, T](
     call: Callable[Concatenate[EngineCalls, str, P], T],
 ) -> Callable[Concatenate[Channel, P], T]:
     """Turn a call of the engine into one of a channel, which has no `topic` argument."""
@@ -65,7 +59,7 @@ def _on_topic(
 
     bound.__signature__ = signature.replace(parameters=[engine, *others])  # type: ignore[attr-defined]
     if is_async:  # frameworks ask before they await a call
-        python_internals.mark_coroutine_function(bound)
+        inspect.markcoroutinefunction(bound)
     return bound
 
 

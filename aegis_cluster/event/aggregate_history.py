@@ -71,14 +71,14 @@ class AggregateHistory(NamedTuple):
     subjects: frozenset[str] = frozenset()
 
 
-def empty_aggregate(kind: type[A]) -> A:
+def empty_aggregate[A: AggregateRoot](kind: type[A]) -> A:
     try:
         return kind()
     except TypeError as error:
         raise Misuse(f"{kind.__name__}() has to make an empty aggregate: {error}.") from error
 
 
-def aggregate_from(kind: type[A], history: AggregateHistory) -> A:
+def aggregate_from[A: AggregateRoot](kind: type[A], history: AggregateHistory) -> A:
     """Compute an aggregate from its snapshot and the later events."""
     aggregate = empty_aggregate(kind)
     if history.snapshot is None:

@@ -337,7 +337,7 @@ class EventStoreClient:
 
         try:
             found, data = await self._ask_leader(partition, ask, self._cluster.now() + 3 * TRY_S)
-        except (OffsetOutOfRange, RequestTimeout):
+        except OffsetOutOfRange, RequestTimeout:
             return None, []
         return found, self._noted(batches_from(data, start.offset, FetchResult(0, 0, 0))[0])
 

@@ -287,7 +287,7 @@ def _id_from(value: uuid.UUID | str) -> uuid.UUID:
         return value
     try:
         return uuid.UUID(value)
-    except (ValueError, AttributeError, TypeError):
+    except ValueError, AttributeError, TypeError:
         raise Misuse(f"Invalid event id {value!r}. Give a UUID.") from None
 
 

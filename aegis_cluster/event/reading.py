@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.user_functions import call_sync, keep_result
 from aegis_cluster.errors import Misuse
@@ -16,7 +16,7 @@ from aegis_cluster.wire.records import RecordColumns
 if TYPE_CHECKING:
     from aegis_cluster.event.subjects import SubjectKeys
 
-Upcaster: TypeAlias = Callable[[Event], Event]
+type Upcaster = Callable[[Event], Event]
 
 UPCASTS_MAX: Final = 20
 """The number of upcasters that may run for one event."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.values import Value
 from aegis_cluster.client.connection.cluster import CONNECT_S
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.base import Request, Results
     from aegis_cluster.wire.protocol import Reply
 
-R = TypeVar("R", bound=Message)
 
 REQUEST_BYTES: Final = 8 * MIB
 """The total size of the batches in one request. A larger batch is sent alone."""
@@ -43,7 +42,7 @@ class Item(Value):
     future: asyncio.Future[Any]
 
 
-class SharedRequests(Generic[R]):
+class SharedRequests[R: Message]:
     """Sends one type of request, whose only field is a list of items with a result each."""
 
     def __init__(

@@ -322,7 +322,7 @@ class EventSubscription(BackgroundActivity):
         return True
 
     @staticmethod
-    async def _next_chunk(chunks: AsyncGenerator[EventChunk, None]) -> EventChunk | None:
+    async def _next_chunk(chunks: AsyncGenerator[EventChunk]) -> EventChunk | None:
         return await anext(chunks, None)
 
     def _all_handed_out(self) -> None:

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster import limits
 from aegis_cluster.host import orphans
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     import asyncio
     from concurrent.futures import ProcessPoolExecutor
 
-Process: TypeAlias = "subprocess.Popen[Any]"
+type Process = subprocess.Popen[Any]
 _INSTALLED: Final = ".dist-info"
 _ROOT: Final = os.path.dirname(os.path.dirname(limits.__file__))
 _STANDARD: Final = os.path.dirname(subprocess.__file__)

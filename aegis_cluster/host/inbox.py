@@ -16,12 +16,9 @@ import os
 import select
 import signal
 from collections import deque
-from typing import Generic, TypeVar
-
-Event = TypeVar("Event")
 
 
-class Inbox(Generic[Event]):
+class Inbox[Event]:
     """A queue of events from any thread to one."""
 
     def __init__(self) -> None:

@@ -14,7 +14,7 @@ from aegis_cluster.host import greenlets, python_internals, system
 T = TypeVar("T")
 
 
-def started_in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
+def started_in_thread[T](work: Callable[[], T]) -> asyncio.Future[T]:
     """Call a blocking function in another thread, also after the end of the main thread."""
     try:
         return asyncio.get_running_loop().run_in_executor(None, work)
@@ -22,7 +22,7 @@ def started_in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
         return _without_executor(work)
 
 
-def _without_executor(work: Callable[[], T]) -> asyncio.Future[T]:
+def _without_executor[T](work: Callable[[], T]) -> asyncio.Future[T]:
     """Executors take no work once the main thread has ended. While the interpreter shuts down, no
     thread can start either, and the function is called in this one."""
     done: Future[T] = Future()
@@ -46,7 +46,7 @@ async def in_thread(work: Callable[[], object]) -> None:
     await asyncio.shield(started_in_thread(work))
 
 
-async def in_thread_to_end(work: Callable[[], T]) -> T:
+async def in_thread_to_end[T](work: Callable[[], T]) -> T:
     """Like `in_thread`, but a caller that is cancelled still waits for the end, so that it may then
     close what the function uses."""
     doing = started_in_thread(work)

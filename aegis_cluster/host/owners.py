@@ -11,11 +11,11 @@ import stat
 import threading
 from collections.abc import Container, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final, TypeAlias
+from typing import Final
 
 from aegis_cluster.host import system
 
-AnyPath: TypeAlias = "str | os.PathLike[str]"
+type AnyPath = str | os.PathLike[str]
 
 _REFERENCE_FILES: Final[dict[str, os.stat_result]] = {}
 """By folder, the file whose owner counts instead of the folder's."""

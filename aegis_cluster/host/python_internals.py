@@ -109,15 +109,6 @@ def is_closing_generators(loop: asyncio.AbstractEventLoop) -> bool:
     return getattr(loop, "_asyncgens_shutdown_called", False)
 
 
-def mark_coroutine_function(function: Any) -> Any:
-    """Let `inspect.iscoroutinefunction` accept a plain function that returns a coroutine."""
-    if sys.version_info >= (3, 12):
-        return inspect.markcoroutinefunction(function)
-    code = function.__code__  # only an instruction makes a call return a coroutine, not this flag
-    function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
-    return function
-
-
 def watch_unawaited(dropped: Callable[[Any, FrameType | None], None]) -> None:
     """Call a function for each coroutine that is dropped before it has begun.
 

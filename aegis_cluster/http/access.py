@@ -12,7 +12,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from starlette.routing import Route
 
@@ -70,8 +70,8 @@ class RoutePermission(NamedTuple):
         return need._replace(name=path_parameter(request, self.part)) if self.part else need
 
 
-RouteRequirement: TypeAlias = AccessLevel | RoutePermission
-Handler: TypeAlias = "Callable[[Request], Awaitable[Response]]"
+type RouteRequirement = AccessLevel | RoutePermission
+type Handler = Callable[[Request], Awaitable[Response]]
 
 
 class DeclaredRoute(Route):

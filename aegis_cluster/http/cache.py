@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.limits import FIGURES_OLD_S_MAX
 
-T = TypeVar("T")
 
-
-class Cached(Generic[T]):
+class Cached[T]:
     """A value that is computed again, by `find`, only when it is old.
 
     fresh_s: the seconds for which it is used at least.

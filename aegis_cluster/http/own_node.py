@@ -47,4 +47,4 @@ class OwnNode(NamedTuple):
         async def ask(shard: str, stuck_ms: int) -> Status | None:
             return None if stuck_ms else await ask_shard(cluster, shard, deadline, logs)
 
-        return await asyncio.gather(*map(ask, self.shards, self.stuck_ms()))
+        return await asyncio.gather(*map(ask, self.shards, self.stuck_ms(), strict=False))

@@ -23,7 +23,6 @@ from typing import (
     Any,
     Final,
     NamedTuple,
-    TypeVar,
     get_args,
     get_origin,
     get_type_hints,
@@ -36,7 +35,6 @@ from aegis_cluster.limits import KAFKA_REQUEST_ITEMS_MAX
 if TYPE_CHECKING:
     from aegis_cluster.kafka.messages.base import Buffer, Records
 
-P = TypeVar("P", bound=MessagePart)
 
 NULL: Final = -1
 """The length of what is null."""
@@ -104,7 +102,9 @@ class Coder(NamedTuple):
     smallest: int
 
 
-def decode(kind: type[P], version: int, data: Buffer, at: int = 0, *, tags: bool = False) -> P:
+def decode[P: MessagePart](
+    kind: type[P], version: int, data: Buffer, at: int = 0, *, tags: bool = False
+) -> P:
     """Return the message that begins at this position. As in Kafka, bytes behind it are ignored.
 
     tags: whether the optional fields of a header come first.

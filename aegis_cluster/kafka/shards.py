@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -14,8 +14,6 @@ from aegis_cluster.wire.messages.base import Message, Results, read, read_result
 if TYPE_CHECKING:
     from aegis_cluster.kafka.leaders import Route
     from aegis_cluster.wire.protocol import Reply
-
-R = TypeVar("R", bound=Message)
 
 
 class SubRequest(msgspec.Struct):
@@ -42,7 +40,7 @@ def sub_requests_of(routes: Sequence[Route | AegisError]) -> list[SubRequest]:
     return subs
 
 
-def results_of(kind: type[R], reply: Reply, sub: SubRequest) -> list[R | AegisError]:
+def results_of[R: Message](kind: type[R], reply: Reply, sub: SubRequest) -> list[R | AegisError]:
     """Return a shard's result or refusal for each partition. Raises `OutcomeUnknown`."""
     try:
         results = read(Results, reply.fields).results

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from aegis_cluster.client.connection.metadata import NAMES_MAX
 from aegis_cluster.errors import AegisError
@@ -19,10 +19,8 @@ from aegis_cluster.errors import AegisError
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Gateway
 
-T = TypeVar("T")
 
-
-class SharedReads(Generic[T]):
+class SharedReads[T]:
     """Shares reads of the metadata.
 
     ask: asks about these topics; None: about all.

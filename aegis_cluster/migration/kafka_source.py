@@ -224,7 +224,7 @@ class KafkaSource:
         groups = await self._ask("the groups", lambda: self._consumer_groups(must_be_all))
         try:
             groups += await read_newer_groups(self.address, self._security, set(partitions))
-        except (SourceError, SourceUnavailable):
+        except SourceError, SourceUnavailable:
             if must_be_all:
                 raise
         return await self._ask("the groups", lambda: self._with_offsets(groups, partitions))
@@ -357,7 +357,7 @@ class KafkaReader:
             size += len(message)
             try:
                 headers = message.headers() or []
-            except (UnicodeDecodeError, SystemError):
+            except UnicodeDecodeError, SystemError:
                 raise SourceError(
                     f"Cannot copy offset {message.offset()} of {TopicPartition(*place)}: the name"
                     " of one of its headers is not UTF-8."

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
-from typing import IO, Any, Final, Generic, Self, TypeVar
+from typing import IO, Any, Final, Self, TypeVar
 
 from aiokafka.client import AIOKafkaClient
 from aiokafka.errors import (
@@ -30,7 +30,7 @@ _CLIENT_ID: Final = b"aegis-import"
 _OUTAGES: Final = (KafkaConnectionError, NodeNotReadyError, RequestTimedOutError, TimeoutError)
 
 
-class _Adapted(Generic[R]):
+class _Adapted[R: Response]:
     """One of our typed requests, with the members that aiokafka uses of its own."""
 
     def __init__(self, request: KafkaRequest[R], version: int) -> None:

@@ -313,7 +313,7 @@ class ConsumerCollector:
             _require_leaders(snapshot.topics[SCHEDULES_PREFIX + topic])
             async with asyncio.timeout(STEP_S):
                 return await ScheduleStore(engine, topic).read_all()
-        except (AegisError, TimeoutError):
+        except AegisError, TimeoutError:
             self._is_whole = False
             return None
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, TypeAlias
+from typing import Any
 
 from aegis_cluster.client.admin.status_snapshot import REASONS
 from aegis_cluster.monitoring.explain.findings import join_names
 
-Topic: TypeAlias = dict[str, Any]
-Partition: TypeAlias = dict[str, Any]
+type Topic = dict[str, Any]
+type Partition = dict[str, Any]
 
 
 def holders(partition: Partition) -> set[str]:

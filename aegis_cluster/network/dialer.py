@@ -11,7 +11,7 @@ has a new socket. With `IMMEDIATE`, nothing is queued before it is connected.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import zmq
 
@@ -25,10 +25,8 @@ if TYPE_CHECKING:
 LOOK_UP_S: Final = 2.0
 """Seconds between two look-ups of a host name without a connection."""
 
-S = TypeVar("S", bound=LinkSocket)
 
-
-class Dialer(Generic[S]):
+class Dialer[S: LinkSocket]:
     """Opens one socket after the other to an endpoint. Times are in seconds on the owner's clock.
 
     `socket` is None before the first `dial`, while the host name has no address, and during the
@@ -75,7 +73,7 @@ class Dialer(Generic[S]):
         if self._address is not None:
             try:
                 self.socket = self._open_socket(self._address, self.handshakes)
-            except (OSError, zmq.ZMQError):  # this process has too many open files
+            except OSError, zmq.ZMQError:  # this process has too many open files
                 self.refused(UNREACHABLE, now)
 
     def follow(self, now: float) -> float | None:

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 BURST_MS: Final = 500
 """The unused part of a rate that is kept. It makes up for the time between two bookings."""
@@ -37,9 +37,6 @@ class Rated(Protocol):
     def __hash__(self) -> int: ...
 
 
-B = TypeVar("B", bound=Rated)
-
-
 @dataclass(slots=True)
 class RateUsage:
     """The use of one rate.
@@ -54,7 +51,7 @@ class RateUsage:
     delayed_ms: float = 0
 
 
-class RateTracker(Generic[B]):
+class RateTracker[B: Rated]:
     """Tracks how much of each budget in use is spent."""
 
     def __init__(self) -> None:
@@ -123,7 +120,7 @@ class _Account:
         return self.credit + self.share
 
 
-class RateLimiter(Generic[B]):
+class RateLimiter[B: Rated]:
     """The budgets of one process. Call `tick` often while `is_busy`, and now and then otherwise.
 
     book: asks the rate tracker for bytes, and calls back once: with the wait, or None if no answer

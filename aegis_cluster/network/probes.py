@@ -23,7 +23,7 @@ async def start_probe_server(handler: ProbeHandler, **options: Any) -> asyncio.S
     """
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # Python 3.11 would log a connection that is cancelled when the event loop ends.
+        # asyncio would log a connection that is cancelled when the event loop ends.
         with suppress(OSError, EOFError, asyncio.LimitOverrunError, asyncio.CancelledError):
             async with asyncio.timeout(REQUEST_S):
                 method, path = await _read_request(reader)

@@ -93,7 +93,7 @@ def recent_process_exits(directory: Path) -> list[Death]:
     """The deaths of the last day, the oldest first."""
     try:
         deaths = msgspec.json.decode((directory / DEATHS_NAME).read_bytes(), type=list[Death])
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return []
     return [death for death in deaths if _now_ms() - death.at_ms < RECENT_MS]
 

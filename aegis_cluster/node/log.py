@@ -192,7 +192,7 @@ def _readable(line: str) -> list[str]:
         return [
             _as_text(event["time"], event["source"], line) for line in event["message"].split("\n")
         ]
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return [line]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.config import control_endpoint, is_wildcard
 from aegis_cluster.errors import ConfigError
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from aegis_cluster.node_config import NodeConfig
     from aegis_cluster.security.keys import LinkKeys
 
-NodeAt: TypeAlias = "Callable[[str, LinkKeys | None, str], int | None]"
+type NodeAt = Callable[[str, LinkKeys | None, str], int | None]
 """A function that returns the id of the node that answers at a control endpoint for the cluster
 with an id."""
 

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import versions
 from aegis_cluster.config import SECRET_VARIABLE, variable_of
@@ -77,12 +77,12 @@ if TYPE_CHECKING:
     from aegis_cluster.security.keys import LinkKeys, PublicKey
 
 
-StepDown: TypeAlias = "Callable[[str, float, LinkKeys | None, str], None]"
+type StepDown = Callable[[str, float, LinkKeys | None, str], None]
 """Asks the shard at a control endpoint to hand over its leaderships within some seconds, if it
 belongs to the cluster with an id. The caller provides this function, because this package does not
 use the client.
 """
-FindCluster: TypeAlias = "Callable[[NodeConfig, Callable[[str], None]], bool]"
+type FindCluster = Callable[[NodeConfig, Callable[[str], None]], bool]
 """Waits until an empty directory has an identity, and logs why. Returns False if the node was asked
 to stop before."""
 

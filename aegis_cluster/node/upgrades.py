@@ -8,7 +8,7 @@ what this node would send them. Only the operator may give that up, by finalizin
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from aegis_cluster import versions
 from aegis_cluster.cluster import address_book
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.node_config import NodeConfig
     from aegis_cluster.security.keys import LinkKeys
 
-ReleaseAt: TypeAlias = "Callable[[Sequence[str], LinkKeys | None, str], int | None]"
+type ReleaseAt = Callable[[Sequence[str], LinkKeys | None, str], int | None]
 """Returns the release at which the cluster with an id is finalized, by the nodes at some control
 endpoints, or None if none of them runs."""
 

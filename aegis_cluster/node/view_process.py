@@ -130,6 +130,6 @@ class ViewProcess(SupervisedProcess):
     def _send(self, number: int, packet: bytes) -> bool:
         try:
             self._lines[number].send(packet)
-        except (KeyError, OSError):
+        except KeyError, OSError:
             return False
         return True

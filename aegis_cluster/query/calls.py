@@ -6,7 +6,7 @@ import json
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.text.extras import install_command
@@ -22,12 +22,11 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.search import Since
     from aegis_cluster.client.session import Session
 
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
 
-async def answer(
+async def answer[T](
     session: Session,
     query: str,
     parameters: Any,

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from aegis_cluster.query.rows import BinaryColumn
     from aegis_cluster.query.shapes import InferredType
 
-T = TypeVar("T")
-R = TypeVar("R")
 
 _THREADS: Final = 3
 """More threads would wait for the one that takes batches apart."""
@@ -102,19 +100,19 @@ def _typed(array: Any, shape: InferredType) -> Any:
     if shape == {}:
         return pc.if_else(array.is_valid(), "{}", None)
     if type(shape) is dict:
-        parts = list(map(_typed, array.flatten(), shape.values()))
+        parts = list(map(_typed, array.flatten(), shape.values(), strict=False))
         return pa.StructArray.from_arrays(parts, list(shape), mask=array.is_null())
     if shape is None or type(shape) is tuple:
         raise ValueError("its type is not known, or Arrow does not parse it")
     return exact_as_floats(array) if shape in (int, float) else array
 
 
-def in_turn(work: Callable[[T], R], items: Iterable[T]) -> Iterator[tuple[T, R]]:
+def in_turn[T, R](work: Callable[[T], R], items: Iterable[T]) -> Iterator[tuple[T, R]]:
     """As `in_threads`, in this thread."""
     return ((item, work(item)) for item in items)
 
 
-def in_threads(work: Callable[[T], R], items: Iterable[T]) -> Iterator[tuple[T, R]]:
+def in_threads[T, R](work: Callable[[T], R], items: Iterable[T]) -> Iterator[tuple[T, R]]:
     """Yield each item with its result, in order. Only a few are taken in advance."""
     pool = ThreadPoolExecutor(_THREADS, "aegis-sql")
     begun: deque[Future[tuple[T, R]]] = deque()

@@ -35,14 +35,14 @@ def rows_of(result: Any) -> Iterator[tuple[Any, ...]]:
 def _values(column: Any) -> list[Any]:
     try:
         return list(map(_plain, column.to_pylist(maps_as_pydicts="lossy")))
-    except (OverflowError, TypeError, ValueError):  # such as the date 'infinity'
-        return list(map(_value, column, _texts(column).to_pylist()))
+    except OverflowError, TypeError, ValueError:  # such as the date 'infinity'
+        return list(map(_value, column, _texts(column).to_pylist(), strict=False))
 
 
 def _value(scalar: Any, text: str) -> Any:
     try:
         return _plain(scalar.as_py(maps_as_pydicts="lossy"))
-    except (OverflowError, TypeError, ValueError):
+    except OverflowError, TypeError, ValueError:
         return text
 
 
@@ -117,7 +117,7 @@ def write_csv(result: Any, file: BinaryIO) -> int:
     write(_cell(name, not name) for name in names_of(result))
     count = 0
     for row in rows_of(result):
-        cells = list(map(_cell, row, are_text))
+        cells = list(map(_cell, row, are_text, strict=False))
         write(cells if any(cells) else empty_row)
         count += 1
     return count

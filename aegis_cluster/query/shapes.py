@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import pyarrow as pa
 
@@ -25,8 +25,8 @@ from aegis_cluster.wire.types import UNCHANGED_PLACEHOLDER
 if TYPE_CHECKING:
     from aegis_cluster.schemas.declared import DeclaredTypes
 
-InferredType: TypeAlias = Any
-Path: TypeAlias = tuple[str, ...]
+type InferredType = Any
+type Path = tuple[str, ...]
 
 MIXED_TYPE: Final = object
 LONG: Final = type("Long", (), {})

@@ -16,7 +16,7 @@ from contextlib import closing, suppress
 from functools import cache, partial
 from tempfile import mkdtemp
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import duckdb
 import pyarrow as pa
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from aegis_cluster.query.statement import Statement
 
 T = TypeVar("T")
-_Field: TypeAlias = "tuple[TopicTable, Path]"
+type _Field = tuple[TopicTable, Path]
 
 _FEWER_PLACES: Final = (
     " A decimal has 38 digits, and a column keeps the most decimal places of its values. Cast it to"
@@ -95,7 +95,7 @@ class _DataSet(ds.Dataset):  # type: ignore[misc]  # pyarrow has no types
         )
 
 
-def run_query(
+def run_query[T](
     source: Topics,
     text: str,
     parameters: Any,
@@ -163,7 +163,7 @@ def _topics(
     for name in (name for name in statement.tables if name != TOPICS_TABLE):
         try:
             table = Records(source, name)
-        except (TopicNotFound, InvalidTopic):
+        except TopicNotFound, InvalidTopic:
             others[name] = TopicNotFound(f"There is no topic {name!r}.", topic=name)
             continue
         except Forbidden as error:
@@ -266,7 +266,7 @@ class _PreparedQuery(NamedTuple):
         )
 
 
-def _result(
+def _result[T](
     connection: Any,
     statement: Statement,
     source: Topics,

@@ -13,7 +13,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from copy import copy
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 import pyarrow as pa
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from aegis_cluster.query.source import Topics
     from aegis_cluster.schemas.declared import DeclaredTypes
 
-T = TypeVar("T")
 
 RECORD_COLUMNS: Final = {
     "partition": pa.int32(),
@@ -455,7 +454,7 @@ class TopicTable:
         return pa.array([each[column.name] for each in part.more], column.type)
 
 
-def until_confirmed(
+def until_confirmed[T](
     tables: Collection[TopicTable],
     read: Callable[[], T],
     needs_all: Callable[[TopicTable], bool],

@@ -94,7 +94,7 @@ def message_from_fields(fields: Any) -> Message:
     try:
         kind, types = _LAYOUTS[fields[0]]
         values = fields[1:]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         raise PeerViolation("not a Raft message", have=fields) from None
     if kind is InstallSnapshot:
         values = [*values[:-1], membership_from_fields(fields[-1])]

@@ -33,7 +33,7 @@ class ReplicationState(Enum):
 
 
 REPLICATE: Final = ReplicationState.REPLICATE
-"""Python 3.11 is slow to find a member of an enum."""
+"""A global is quicker to load than a member of an enum."""
 
 
 @dataclass(slots=True, eq=False)

@@ -193,7 +193,7 @@ class Catalog(Struct, frozen=True, dict=True):
         try:
             data = zlib.decompressobj().decompress(base64.b64decode(payload["zlib"]), _BYTES_MAX)
             return msgspec.json.decode(data, type=cls)
-        except (LookupError, TypeError, ValueError, zlib.error):
+        except LookupError, TypeError, ValueError, zlib.error:
             return None
 
 

@@ -9,11 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
 from itertools import islice
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from aegis_cluster.schemas.model import InvalidSchema
-
-T = TypeVar("T")
 
 PAIRS_MAX: Final = 1_000_000
 """The most pairs of parts to compare, in all runs together."""
@@ -22,7 +20,7 @@ REASONS_MAX: Final = 20
 REASON_CHARS_MAX: Final = 1_000
 
 
-class SchemaComparison(Generic[T]):
+class SchemaComparison[T]:
     """One comparison.
 
     compare: yields the problems of a reader with what a writer has written, at a path in the

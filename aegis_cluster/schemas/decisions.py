@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from graphlib import TopologicalSorter
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from aegis_cluster.basics.text.json_text import read_json
 from aegis_cluster.schemas.comparison import REASONS_MAX
@@ -43,14 +43,13 @@ if TYPE_CHECKING:
     from aegis_cluster.schemas.jobs import RunSchemaJobs
     from aegis_cluster.schemas.registry import Registry
 
-T = TypeVar("T")
 
 LEVEL_DEFAULT: Final = "BACKWARD"
 LATEST: Final = ("latest", "-1")
 
 
 @dataclass(frozen=True, slots=True)
-class RegistryDecision(Generic[T]):
+class RegistryDecision[T]:
     """An answer, which is only valid if the records are stored."""
 
     answer: T

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from decimal import Decimal
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from aegis_cluster.schemas import times
 from aegis_cluster.schemas.catalog import POSTGRES, Column
@@ -21,7 +21,7 @@ from aegis_cluster.wire.declared import of_change, of_type
 from aegis_cluster.wire.exact_json import decimal_of
 from aegis_cluster.wire.types import TYPES, UNCHANGED_PLACEHOLDER
 
-DeclaredTypes: TypeAlias = Any
+type DeclaredTypes = Any
 """The `Types` of `wire.types`, with more names: "boolean", "integer", "float", "string",
 "decimal(10,2)" and `ANY`. A tuple has the type of the values of a map."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from aegis_cluster.schemas.model import InvalidSchema
 
@@ -53,7 +53,7 @@ class Answer(NamedTuple):
         return self.texts
 
 
-RunSchemaJobs: TypeAlias = "Callable[[Sequence[SchemaJob]], list[Answer]]"
+type RunSchemaJobs = Callable[[Sequence[SchemaJob]], list[Answer]]
 
 
 def source_of(schema: Schema, registry: Registry) -> SchemaSource:

@@ -115,7 +115,7 @@ def _post(address: str, subject: str, text: str, timeout: float) -> tuple[int, b
         connection = _CONNECTIONS[url.scheme](url.hostname or "", url.port, timeout=timeout)
         if not url.hostname:
             raise ValueError("no host")
-    except (ValueError, KeyError, http.client.InvalidURL):
+    except ValueError, KeyError, http.client.InvalidURL:
         raise ConfigError(
             "registry is no address; write 'http://HOST:PORT' or 'https://NAME:PASSWORD@HOST:PORT'.",
             key="registry",

@@ -12,6 +12,6 @@ def expiry_of(file: str) -> float | None:
 
     try:
         chain = x509.load_pem_x509_certificates(Path(file).read_bytes())
-    except (OSError, ValueError, x509.InvalidVersion):
+    except OSError, ValueError, x509.InvalidVersion:
         return None
     return min(certificate.not_valid_after_utc for certificate in chain).timestamp()

@@ -75,7 +75,7 @@ def time_reader(
         raise invalid_option("unit", unit, '"s", "ms", "us" or "ns"')
     try:
         rules = None if zone is None else ZoneInfo(zone)
-    except (LookupError, OSError, TypeError, ValueError):
+    except LookupError, OSError, TypeError, ValueError:
         raise invalid_option("zone", zone, 'a name such as "Europe/Berlin", or "UTC"') from None
     if isinstance(timestamp, str):
         what = f"field {timestamp!r}"

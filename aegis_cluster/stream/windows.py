@@ -18,7 +18,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import UTC, timedelta
 from math import gcd
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from aegis_cluster.basics.options import invalid_option
@@ -175,7 +175,7 @@ class Calendar:
         return (offset or timedelta(0)) // timedelta(milliseconds=1)
 
 
-WindowKind: TypeAlias = Tumbling | Hopping | Sliding | Session
+type WindowKind = Tumbling | Hopping | Sliding | Session
 
 
 def window_kind(value: object) -> WindowKind:

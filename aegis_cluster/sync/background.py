@@ -26,15 +26,15 @@ from aegis_cluster.sync.queues import PersistentSubscription
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from typing import TypeAlias, Unpack
+    from typing import Unpack
 
     from aegis_cluster.background.parts import Runnable
     from aegis_cluster.basics.payload_types import NO_TYPE, TypeOf
     from aegis_cluster.basics.quantities import Seconds
     from aegis_cluster.sync.queues import LeasedMessage
 
-    _One: TypeAlias = Runnable | Blocking[Any]
-    BlockingParts: TypeAlias = _One | Sequence[_One | Sequence[_One]]
+    type _One = Runnable | Blocking[Any]
+    type BlockingParts = _One | Sequence[_One | Sequence[_One]]
 
 
 class Worker(worker.Worker[ModelT]):

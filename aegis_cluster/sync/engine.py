@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, Self, Unpack, overload
 
 from aegis_cluster import engine
 from aegis_cluster.basics import arguments
@@ -41,8 +41,6 @@ if TYPE_CHECKING:
     from aegis_cluster.sync.queues import PersistentSubscription
     from aegis_cluster.sync.subscribers import ConsumerGroup, Subscriber
     from aegis_cluster.sync.tasks import Task
-
-P = ParamSpec("P")
 
 
 def _receipt(portal: Portal, inner: message.Receipt) -> Receipt:
@@ -188,7 +186,7 @@ class Channel(Blocking[engine.Channel], Generic[PayloadT]):
         return self._inner.topic
 
 
-def _unopened(method: Callable[P, engine.StreamingEngine]) -> Callable[P, StreamingEngine]:
+def _unopened[**P](method: Callable[P, engine.StreamingEngine]) -> Callable[P, StreamingEngine]:
     """Turn a method that returns an engine into one that returns a blocking engine."""
 
     @functools.wraps(method)

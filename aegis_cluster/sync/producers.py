@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, TypeVar, cast
 
 from aegis_cluster.client.outputs import record_output_topic
 from aegis_cluster.client.portal import (
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 
 
 Sender = TypeVar("Sender", bound=LoopPostMixin)
-P = ParamSpec("P")
 
 
 class Pending(Blocking[pending.Pending]):
@@ -69,7 +68,7 @@ class ThreadPosting(PostMixin, BlockingContext[Sender]):
         self._portal.run(result_of(lambda: queue.posts.take_rest(queue)))
 
 
-def _queueing(method: Callable[Concatenate[Any, P], Any]) -> Method[P, Pending]:
+def _queueing[**P](method: Callable[Concatenate[Any, P], Any]) -> Method[P, Pending]:
     """Turn a `send` into one that blocks, and that needs the event loop only to open a queue."""
     general: Any = blocking_wrapped(Pending, method)
     inner_send: Any = method

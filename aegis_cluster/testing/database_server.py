@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
 import psutil
 
@@ -86,11 +86,8 @@ class DatabaseServer:
             self._process = None
 
 
-Server = TypeVar("Server", bound=DatabaseServer)
-
-
 @contextmanager
-def running(make: Callable[[Path], Server]) -> Iterator[Server]:
+def running[Server: DatabaseServer](make: Callable[[Path], Server]) -> Iterator[Server]:
     """Run a server in a temporary directory, and remove both at the end."""
     directory = Path(tempfile.mkdtemp(prefix="aegis-db-"))
     try:

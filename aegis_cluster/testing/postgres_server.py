@@ -67,7 +67,7 @@ def _version(folder: Path) -> int:
             [folder / "postgres", "--version"],
             check=True, capture_output=True, text=True, cwd="/", **runner(),
         )  # fmt: skip
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return 0
     major = re.search(r"\d+", result.stdout)
     return int(major[0]) if major else 0

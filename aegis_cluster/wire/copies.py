@@ -84,10 +84,10 @@ def copy_changes(new: Any, old: Any) -> Any:
     if type(new) is dict and type(old) is dict:
         return {key: copy_changes(item, old.get(key)) for key, item in new.items()}
     if type(new) is list and type(old) is list:
-        if all(map(is_, new, old)):
+        if all(map(is_, new, old, strict=False)):
             kept = new[: len(old)]
         else:
-            kept = list(map(copy_changes, new, old))
+            kept = list(map(copy_changes, new, old, strict=False))
         return kept + list(map(copy_value, new[len(old) :]))
     return copy_value(new)
 
@@ -145,7 +145,7 @@ def _copy_list(value: Any, on_handle: _OnHandle) -> Any:
 
 def _copy_tuple(value: Any, on_handle: _OnHandle) -> Any:
     items = [_copy(item, on_handle) for item in value]
-    return value if all(map(is_, items, value)) else tuple.__new__(type(value), items)
+    return value if all(map(is_, items, value, strict=False)) else tuple.__new__(type(value), items)
 
 
 def _copy_fields(value: Fields, on_handle: _OnHandle) -> dict[str, Any]:

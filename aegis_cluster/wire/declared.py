@@ -28,7 +28,7 @@ def of_schema(schema: Any) -> Types:
     """
     try:
         return _Walk(schema).types([(schema, ())])
-    except (LookupError, TypeError, AttributeError, RecursionError):
+    except LookupError, TypeError, AttributeError, RecursionError:
         return None
 
 
@@ -145,7 +145,7 @@ def of_change(envelope: Any) -> dict[str, FeedColumn]:
         return tagged | {
             name: column for name, text in declared if (column := _column(text, names))
         }
-    except (LookupError, TypeError, AttributeError):
+    except LookupError, TypeError, AttributeError:
         return {}
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
-from typing import Annotated, Any, Final, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta
 
@@ -19,8 +19,6 @@ from aegis_cluster.limits import MESSAGE_BYTES_DEFAULT, TOMBSTONE_RETENTION_MS_D
 from aegis_cluster.wire.growth import NOT_GROWN, Growth
 from aegis_cluster.wire.partitioner import AUTO, MURMUR2, partition_for
 from aegis_cluster.wire.protocol import NUMBER_MAX, Number, convert
-
-T = TypeVar("T")
 
 PORT_MAX: Final = 65_535
 Text = Annotated[str, Meta(max_length=1_024)]
@@ -309,7 +307,7 @@ def topic_from_fields(values: Sequence[Any]) -> TopicInfo:
         raise PeerViolation(f"A topic's description is malformed: {error}.") from error
 
 
-def _build(kind: type[T], values: Sequence[Any]) -> T:
+def _build[T](kind: type[T], values: Sequence[Any]) -> T:
     """Make a dataclass from its fields in order. Extra fields of a newer sender are ignored."""
     names = [field.name for field in fields(kind)]  # type: ignore[arg-type]
     return convert(kind, dict(zip(names, values, strict=False)))

@@ -80,7 +80,7 @@ class FrameKind(IntEnum):
 
 
 DATA: Final = FrameKind.DATA
-"""The kind of nearly all frames. Python 3.11 is slow to find a member of an enum."""
+"""The kind of nearly all frames. A global is quicker to load than a member of an enum."""
 _KINDS: Final = {kind.value: kind for kind in FrameKind}
 
 

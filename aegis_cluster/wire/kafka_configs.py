@@ -30,7 +30,7 @@ def number_of(settings: TopicSettings, name: str) -> float | None:
     """Return the number that is set for a config, if there is one."""
     try:
         number = float(dict(settings.kafka_configs)[name])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
     return number if 0 <= number < math.inf else None
 

@@ -21,11 +21,11 @@ neither the codec nor cramjam. Layout, big endian (KIP-98):
 from __future__ import annotations
 
 import struct
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from aegis_cluster.errors import CorruptRecord
 
-Bytes: TypeAlias = bytes | bytearray | memoryview
+type Bytes = bytes | bytearray | memoryview
 
 BATCH_HEADER_BYTES: Final = 61
 BATCH_UNCOVERED_BYTES: Final = 21

@@ -79,7 +79,7 @@ def decode_marker(batch: Bytes) -> Marker:
     try:
         _, kind = _KEY.unpack_from(records[0].key or b"")
         _, term = _VALUE.unpack_from(records[0].value or b"")
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         raise CorruptRecord(
             "A control batch is not a transaction marker.", base_offset=header.base_offset
         ) from None

@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from itertools import groupby, repeat
 from math import isfinite
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -55,7 +55,7 @@ from aegis_cluster.wire.types import DICTS, Declaration, text_of, type_name, typ
 if TYPE_CHECKING:
     from aegis_cluster.wire.types import Key, Types
 
-Payload: TypeAlias = "bytes | str | int | float | bool | list[Any] | dict[str, Any] | None"
+type Payload = bytes | str | int | float | bool | list[Any] | dict[str, Any] | None
 
 INTEGER_BITS_MAX: Final = 1_024
 """JSON has no limit, but Python refuses to read very long numbers."""
@@ -104,7 +104,7 @@ def declaration_in(headers: Sequence[Header]) -> Declaration:
 def _declaration(content: bytes) -> Declaration:
     try:
         return msgspec.convert(_decode_json(content), Declaration)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return _UNDECLARED
 
 
@@ -210,7 +210,7 @@ def _within_depth(data: bytes, name: str) -> bytes:
     if not codec.are_shallow((data,)):
         try:
             _decode_json(data)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise _nested_too_deep(name) from None
     return data
 
@@ -333,7 +333,7 @@ def encode_payloads(values: Sequence[Any]) -> tuple[Sequence[bytes], list[Header
     declarations: list[Header] = []
     try:
         encoded = list(map(_json, values, repeat(declarations)))
-    except (UnsupportedPayload, MessageTooLarge):
+    except UnsupportedPayload, MessageTooLarge:
         return None
     if declarations and declarations.count(declarations[0]) < len(values):
         return None
@@ -452,7 +452,7 @@ def decode_keys(keys: Sequence[Any], headers: Sequence[Any]) -> list[Any]:
             return [None if key is None else key.decode() for key in keys]
         except UnicodeDecodeError:
             pass  # a Kafka client has written bytes
-    return list(map(decode_key, keys, headers))
+    return list(map(decode_key, keys, headers, strict=False))
 
 
 def encode_key(key: Key) -> tuple[bytes | None, list[Header]]:

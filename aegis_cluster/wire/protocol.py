@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum, unique
-from typing import Annotated, Any, Final, TypeAlias, TypeVar
+from typing import Annotated, Any, Final
 
 import msgpack
 import msgspec
@@ -22,8 +22,6 @@ import msgspec
 from aegis_cluster import limits, versions
 from aegis_cluster.basics.values import Value
 from aegis_cluster.errors import PeerViolation, UnsupportedVersion, invariant
-
-T = TypeVar("T")
 
 PROTOCOL_VERSION: Final = versions.FIRST
 """The version of the greeting. It stays the first one, so that a program of any release can be told
@@ -42,7 +40,7 @@ _FIXED_FIELDS: Final = 4
 invariant(limits.TOPIC_PARTITIONS_MAX <= ARRAY_ITEMS_MAX, "a topic's partitions fit one list")
 invariant(REQUEST_CONTROL_BYTES_MAX <= limits.CONTROL_PART_BYTES_MAX, "a request fits a part")
 
-WireBuffer: TypeAlias = bytes | memoryview
+type WireBuffer = bytes | memoryview
 """A raw part: bytes, or a buffer that ZeroMQ received, without a copy."""
 
 
@@ -454,11 +452,11 @@ def _check_nesting(items: list[Any], depth: int) -> None:
 # --- fields, by their types ----------------------------------------------------------------------
 
 
-Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
-Identifier: TypeAlias = Annotated[str, msgspec.Meta(max_length=IDENTITY_CHARS_MAX)]
+type Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
+type Identifier = Annotated[str, msgspec.Meta(max_length=IDENTITY_CHARS_MAX)]
 
 
-def convert(kind: type[T], fields: Sequence[Any] | Mapping[str, Any]) -> T:
+def convert[T](kind: type[T], fields: Sequence[Any] | Mapping[str, Any]) -> T:
     """Return the fields as a value of this type. Raises `PeerViolation`."""
     try:
         return msgspec.convert(fields, kind, builtin_types=_BYTES)

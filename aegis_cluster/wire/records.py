@@ -9,16 +9,16 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import msgspec
 
 if TYPE_CHECKING:
     from aegis_cluster.wire.layout import Bytes
 
-Header: TypeAlias = tuple[str, bytes | None]
-Headers: TypeAlias = list[Header]
-Row: TypeAlias = "tuple[int, bytes | None, bytes | None, Sequence[tuple[str, bytes | None]]]"
+type Header = tuple[str, bytes | None]
+type Headers = list[Header]
+type Row = tuple[int, bytes | None, bytes | None, Sequence[tuple[str, bytes | None]]]
 """One record to pack: timestamp_ms, key, value, headers."""
 
 NO_TIMESTAMP: Final = -1

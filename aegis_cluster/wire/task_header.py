@@ -93,7 +93,7 @@ def _decoded(content: bytes) -> TaskHeader | None:
         (options,) = _OPTIONS.unpack_from(content)
         rest = content[_OPTIONS.size :]
         terms = _TERMS.decode(rest) if rest else _NO_TERMS
-    except (struct.error, ValueError, RecursionError):
+    except struct.error, ValueError, RecursionError:
         return None
     is_valid = options & 3 and options >> 2 <= DELIVERIES_MAX
     return TaskHeader((options & 3) - 1, options >> 2, terms) if is_valid else None

@@ -9,30 +9,27 @@ The rule it protects: text becomes another type only where that is declared, nev
 from __future__ import annotations
 
 import base64
-import builtins
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from itertools import chain
-from typing import Any, Final, NamedTuple, Self, TypeAlias
+from typing import Any, Final, NamedTuple, Self
 from uuid import UUID
 
 import msgspec
 
-DICTS: Final[tuple[type[dict[Any, Any]], ...]] = (dict, getattr(builtins, "frozendict", dict))
-"""The `frozendict` of Python 3.15 equals a dict, but is no subclass."""
+DICTS: Final = (dict, frozendict)
+"""A `frozendict` equals a dict, but is no subclass."""
 _NESTED: Final[tuple[type[Any], ...]] = (list, *DICTS)
 
-Types: TypeAlias = "str | list[Types] | dict[str, Types] | None"
+type Types = str | list[Types] | dict[str, Types] | None
 """Where a JSON value has types of `TYPES`: the name of a type; a list with the types of all
 items, or of all values of an object; a dict with the types of some fields, or of some items by
 their index; None: nowhere."""
 
-Key: TypeAlias = (
-    str | bytes | bytearray | memoryview | UUID | Decimal | date | time | timedelta | None
-)
+type Key = str | bytes | bytearray | memoryview | UUID | Decimal | date | time | timedelta | None
 """The types that can be published as a key. Readers get text for all but bytes."""
 
 UNCHANGED_PLACEHOLDER: Final = "__debezium_unavailable_value"

@@ -175,7 +175,7 @@ def _packed(value: Any, convert: Callable[[Any], Any], depth: int = 0) -> bytes:
     packed: bytes
     try:
         packed = _pack_plain(value)
-    except (TypeError, ValueError, OverflowError, RecursionError):
+    except TypeError, ValueError, OverflowError, RecursionError:
         if depth > _DEPTH_MAX:
             raise UnsupportedPayload(
                 f"A processor cannot keep this value: more than {_DEPTH_MAX} tuples or sets are"

@@ -71,7 +71,7 @@ def run_seed(
             life.find("the run cannot go on", error)
         except (Runaway, MemoryError) as error:
             report.fail(Verdict.RUNAWAY, [f"{type(error).__name__}: {error}"])
-        except (InvariantBroken, Exception):  # noqa: BLE001 - each is a finding of this run
+        except InvariantBroken, Exception:  # noqa: BLE001 - each is a finding of this run
             report.fail(Verdict.CRASH, traceback.format_exc(limit=-8).splitlines())
         life.begin("the end")
         report.findings, report.acts = list(life.findings), life.acts

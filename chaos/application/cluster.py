@@ -124,7 +124,7 @@ class Cluster(Users):
         def is_done() -> bool:
             try:
                 app.main(words, "aegis", standalone_mode=False)
-            except (GroupNotEmpty, SubscriptionInUse):  # a killed program's session goes on
+            except GroupNotEmpty, SubscriptionInUse:  # a killed program's session goes on
                 return False
             return True
 

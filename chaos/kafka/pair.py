@@ -54,7 +54,7 @@ class Parted(Exception):
     """The brokers differ as we mean them to, and no longer have the same state."""
 
 
-def repeated(call: Callable[[], T], until: Callable[[T], object], seconds: float) -> T:
+def repeated[T](call: Callable[[], T], until: Callable[[T], object], seconds: float) -> T:
     """Return the first result that passes `until`, or the last one within the time."""
     deadline, pause_s = time.monotonic() + seconds, _PAUSE_S
     while not until(result := call()) and time.monotonic() < deadline:

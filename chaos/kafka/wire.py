@@ -33,7 +33,9 @@ def framed(
     return struct.pack(">i", len(body)) + body
 
 
-def response_in(body: bytes, request: KafkaRequest[R], version: int | None = None) -> R:
+def response_in[R: Response](
+    body: bytes, request: KafkaRequest[R], version: int | None = None
+) -> R:
     """Return the response in what follows the size."""
     version = request.newest_version if version is None else version
     tags = request.api.is_flexible(version) and not isinstance(request, ApiVersionsRequest)

@@ -183,7 +183,7 @@ class Clients:
             return
         try:
             await settle()
-        except (LockLost, MemberFenced):
+        except LockLost, MemberFenced:
             return  # they come again
         except OutcomeUnknown as error:
             if not isinstance(error.__cause__, MemberFenced):

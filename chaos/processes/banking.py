@@ -157,7 +157,7 @@ async def _settled(transaction: Transaction) -> str:
     try:
         async with asyncio.timeout(OUTCOME_S):
             found = await transaction.outcome()
-    except (AegisError, TimeoutError):
+    except AegisError, TimeoutError:
         return "unknown"
     return "ok" if found is TransactionOutcome.COMMITTED else "refused"
 
@@ -235,7 +235,7 @@ async def _handle_some(
             client.recorder.note("position", asked=-1, places=sorted(ends.items()))
     except ProducerFenced:
         return False
-    except (Refused, OutcomeUnknown, Misuse):
+    except Refused, OutcomeUnknown, Misuse:
         await asyncio.sleep(PAUSE_S)
     return True
 
@@ -256,7 +256,7 @@ async def notify(client: Client, pause_s: float) -> None:
             except ProducerFenced:
                 await asyncio.sleep(client.rng.uniform(0.5, 2.0))
                 break
-            except (Refused, OutcomeUnknown):
+            except Refused, OutcomeUnknown:
                 await asyncio.sleep(PAUSE_S)
             await asyncio.sleep(client.rng.uniform(0, 4 * pause_s))
         await producer.close()
@@ -274,7 +274,7 @@ async def audit(client: Client) -> None:
             while not client.ends.done():
                 try:
                     messages = await subscriber.poll(timeout=POLL_S)
-                except (Refused, OutcomeUnknown):
+                except Refused, OutcomeUnknown:
                     await asyncio.sleep(PAUSE_S)
                     continue
                 rows = [

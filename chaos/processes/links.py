@@ -21,7 +21,7 @@ import threading
 import uuid
 from collections import Counter, defaultdict
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 import zmq.asyncio
@@ -41,7 +41,7 @@ STALL_S: Final = (0.2, 0.6)
 REPEATS_MAX: Final = 20_000
 """The limit for the repetitions of a run; each keeps its connection."""
 
-Pair: TypeAlias = tuple[str, str]
+type Pair = tuple[str, str]
 """The sender and the receiver."""
 
 

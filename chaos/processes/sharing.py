@@ -49,7 +49,7 @@ async def share(client: Client) -> None:
 async def _handle_some(client: Client, subscriber: Subscriber, member: str) -> None:
     try:
         messages: list[ReceivedMessage] = await subscriber.poll(timeout=POLL_S)
-    except (Refused, OutcomeUnknown):
+    except Refused, OutcomeUnknown:
         await asyncio.sleep(PAUSE_S)
         return
     if not messages:

@@ -203,7 +203,7 @@ async def _post_some(client: Client, engine: StreamingEngine, pause_s: float) ->
         outcome = "ok"
         try:
             await producer.flush()
-        except (Refused, OutcomeUnknown):
+        except Refused, OutcomeUnknown:
             outcome = "unknown"  # the error says nothing about the other messages
         for write in writes:
             client.recorder.note("sent", id=write, outcome=outcome)
@@ -275,7 +275,7 @@ class Subscribed:
                 return await self._subscriber.__aenter__()
             except TopicNotFound:
                 raise
-            except (Refused, OutcomeUnknown):
+            except Refused, OutcomeUnknown:
                 await self._subscriber.close()
                 await asyncio.sleep(PAUSE_S)
 
@@ -290,7 +290,7 @@ async def _poll(client: Client, subscriber: Subscriber, reader: str) -> None:
         client.recorder.note("denied", what=f"reader {reader} got an error: {error}")
         await asyncio.sleep(PAUSE_S)
         return
-    except (Refused, OutcomeUnknown):
+    except Refused, OutcomeUnknown:
         await asyncio.sleep(PAUSE_S)
         return
     if messages:
@@ -324,7 +324,7 @@ async def watch(client: Client) -> None:
             found = await engine.offsets(TOPIC, timeout=TIMEOUT_S)
         except TopicNotFound as error:
             client.recorder.note("denied", what=f"the watcher got an error: {error}")
-        except (Refused, OutcomeUnknown):
+        except Refused, OutcomeUnknown:
             pass
         else:
             ends = {partition: bounds.high_watermark for partition, bounds in found.items()}

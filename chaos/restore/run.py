@@ -13,7 +13,7 @@ import random
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from unittest import mock
 
 from aegis_cluster import AegisError, StreamingEngine
@@ -53,7 +53,6 @@ if TYPE_CHECKING:
 
     from aegis_cluster.testing.world import World
 
-T = TypeVar("T")
 
 DIRECTORY: Final = "/restored"
 MONTH_US: Final = 30 * 24 * 3_600 * SECOND
@@ -134,7 +133,7 @@ def restore_and_go_on(seed: int, taken: Taken) -> None:
             _replace_a_node(world, rng)
 
 
-def ask(world: World, work: Callable[[StreamingEngine], Awaitable[T]]) -> T:
+def ask[T](world: World, work: Callable[[StreamingEngine], Awaitable[T]]) -> T:
     """Run work with an engine of its own. Raises `Broken` if it fails or hangs."""
 
     async def connected() -> T:

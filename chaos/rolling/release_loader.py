@@ -94,7 +94,8 @@ class _Renamed(MetaPathFinder):
         file = place / "__init__.py" if place.is_dir() else place.with_suffix(".py")
         if not file.exists():
             return None
-        return spec_from_file_location(fullname, file, loader=_Loader(fullname, str(file)))
+        loader: Any = _Loader(fullname, str(file))  # the stubs ask for `load_module`, which is gone
+        return spec_from_file_location(fullname, file, loader=loader)
 
 
 class _Loader(SourceFileLoader):

@@ -76,7 +76,7 @@ async def race(client: Client, notes: Recorder, pause_s: float) -> None:
             except WrongExpectedVersion as error:
                 outcome, version = "refused", error.actual
                 known[stream] = version
-            except (OutcomeUnknown, RequestTimeout):
+            except OutcomeUnknown, RequestTimeout:
                 continue
             else:
                 outcome, version = "ok", done.first_version
@@ -107,7 +107,7 @@ async def compete(client: Client, notes: Recorder) -> None:
             await message.ack()
         except OutcomeUnknown:
             notes.note("unsure", place=place)
-        except (LockLost, Refused):
+        except LockLost, Refused:
             pass
         else:
             notes.note("acknowledged", place=place)
@@ -116,7 +116,7 @@ async def compete(client: Client, notes: Recorder) -> None:
         while not client.ends.done():
             try:
                 messages = await crew.poll(HANDED, timeout=POLL_S)
-            except (OutcomeUnknown, Refused):
+            except OutcomeUnknown, Refused:
                 await asyncio.sleep(PAUSE_S)
                 continue
             if messages:

@@ -37,7 +37,7 @@ async def polled(subscriber: Subscriber) -> list[Any]:
 
 
 async def polled_in_a_task(subscriber: Subscriber) -> list[Any]:
-    """Poll in a new task, as `asyncio.wait_for` does up to Python 3.11."""
+    """Poll in a new task, as `asyncio.gather` does."""
     return await asyncio.create_task(polled(subscriber))
 
 

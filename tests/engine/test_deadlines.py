@@ -94,7 +94,7 @@ async def _ends_in_time(engine: StreamingEngine, name: str, call: Call) -> None:
     began = time.monotonic()
     try:
         found = await call(engine, TIMEOUT_S)
-    except (Refused, OutcomeUnknown):
+    except Refused, OutcomeUnknown:
         pass
     else:
         assert found == [], f"{name} gave {found!r}"  # an empty poll

@@ -87,7 +87,7 @@ async def count_together(engines):
         values = Values(engine.session, "jobs")
         return [await values.count("all", f"{client} {n}", ttl=None) for n in range(ROUNDS)]
 
-    counts = await asyncio.gather(*map(count, range(CLIENTS), engines))
+    counts = await asyncio.gather(*map(count, range(CLIENTS), engines, strict=False))
     numbers = sorted(number for of_client in counts for number in of_client)
     assert numbers == [*range(1, CLIENTS * ROUNDS + 1)]
 
@@ -99,7 +99,7 @@ async def overwrite_values(engines):
             await asyncio.sleep(0.3)
             assert await Values(reader.session, "jobs").load(name) == b"%d" % number
 
-    await asyncio.gather(*map(overwrite, engines, reversed(engines), "abc"))
+    await asyncio.gather(*map(overwrite, engines, reversed(engines), "abc", strict=False))
 
 
 async def enqueue_the_same_tasks(engines):

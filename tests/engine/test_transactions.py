@@ -635,8 +635,6 @@ def test_a_transaction_commits_no_messages_behind_a_returned_one(
 def test_an_abort_returns_messages_that_another_task_has_read(
     engine_run: Run, topic: str, name: str
 ) -> None:
-    """Before Python 3.12, `asyncio.wait_for` creates a task of its own."""
-
     async def work(engine: StreamingEngine) -> None:
         await engine.create_topic(topic)
         await engine.publish_many(topic, range(4))

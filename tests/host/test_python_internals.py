@@ -285,22 +285,6 @@ def test_a_cancellation_is_pending_until_the_task_waits():
     asyncio.run(main())
 
 
-def test_a_plain_function_can_pass_for_an_async_one():
-    started = []
-
-    def begin():
-        started.append(True)
-        return asyncio.sleep(0, "slept")
-
-    marked = internals.mark_coroutine_function(begin)
-    assert inspect.iscoroutinefunction(marked)
-    for count in range(1, 100):  # Python optimizes a function after some calls
-        work = marked()
-        assert len(started) == count
-        work.close()
-    assert asyncio.run(marked()) == "slept"
-
-
 def test_a_nested_run_suspends_the_other_tasks():
     async def note(name):
         await asyncio.sleep(0)

@@ -76,7 +76,7 @@ class Race:
                 done = await store.append(stream, events, expected_version=expected, timeout=5)
             except WrongExpectedVersion as error:
                 answer, version = Outcome.REFUSED, error.actual
-            except (OutcomeUnknown, RequestTimeout):
+            except OutcomeUnknown, RequestTimeout:
                 continue
             else:
                 answer, version = Outcome.OK, done.first_version
@@ -164,7 +164,7 @@ def test_appends_to_several_partitions_are_atomic_while_leaders_are_killed(
                     refused.add(name)
                     if error.details.get("stream") in known:
                         known[error.stream] = error.actual
-                except (OutcomeUnknown, RequestTimeout):
+                except OutcomeUnknown, RequestTimeout:
                     continue  # the same ids may be accepted already, refused, or appended now
                 else:
                     done.add(name)

@@ -19,7 +19,7 @@ from aegis_cluster.testing import simulated
 from aegis_cluster.testing.postgres_server import postgres
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from tests.cluster_directory import ENVIRONMENT
-from tests.needs import DJANGO6_PYTHON, needs_django6, needs_postgres
+from tests.needs import needs_postgres
 from tests.places import SimulatedCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -31,26 +31,33 @@ def output_of(directory, *command):
     return done.stdout
 
 
-@needs_django6
+@pytest.mark.processes
 def test_what_django_expects_of_a_backend(tmp_path):
-    output_of(tmp_path, DJANGO6_PYTHON, "-m", "unittest", "tests.integrations.django6.contract")
+    output_of(
+        tmp_path, sys.executable, "-m", "unittest", "tests.integrations.django_tasks.contract"
+    )
 
 
-@needs_django6
-@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgres", marks=needs_postgres())])
+@pytest.mark.parametrize(
+    "database",
+    [
+        pytest.param("sqlite", marks=pytest.mark.processes),
+        pytest.param("postgres", marks=needs_postgres()),
+    ],
+)
 def test_tasks_commit_with_the_database(tmp_path, database, monkeypatch):
     with ExitStack() as stack:
         if database == "postgres":
             monkeypatch.setitem(
                 ENVIRONMENT, "PGHOST", str(stack.enter_context(postgres()).directory)
             )
-        program = "tests.integrations.django6.transactions"
-        output_of(tmp_path, DJANGO6_PYTHON, "-m", "unittest", program)
+        program = "tests.integrations.django_tasks.transactions"
+        output_of(tmp_path, sys.executable, "-m", "unittest", program)
 
 
-@needs_django6
+@pytest.mark.processes
 def test_the_admin_lists_tasks(tmp_path):
-    output_of(tmp_path, DJANGO6_PYTHON, "-m", "unittest", "tests.integrations.django6.admin")
+    output_of(tmp_path, sys.executable, "-m", "unittest", "tests.integrations.django_tasks.admin")
 
 
 @needs_postgres()

@@ -6,6 +6,7 @@ from __future__ import annotations
 import shlex
 import socket
 import subprocess
+import sys
 import time
 import urllib.request
 from contextlib import ExitStack, closing, suppress
@@ -16,11 +17,11 @@ import pytest
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.testing.postgres_server import postgres
 from tests.cluster_directory import ENVIRONMENT, ROOT, Directory
-from tests.needs import DJANGO6_PYTHON, needs_django6, needs_postgres
+from tests.needs import needs_postgres
 from tests.pages.blocks import blocks
 from tests.waiting import WAIT_MAX_S, wait_until
 
-pytestmark = [pytest.mark.release, needs_django6, needs_postgres(), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release, needs_postgres(), pytest.mark.timeout(900)]
 
 SETTINGS, TASKS, _, COMMANDS, OPTIONS, ACLS, *_ = (
     block.text for block in blocks((ROOT / "docs/guides/django.md").read_text("utf-8"))
@@ -61,7 +62,7 @@ class Project:
         }
 
     def start(self, command, **options):
-        words = [DJANGO6_PYTHON, *shlex.split(command.removeprefix("python"))]
+        words = [sys.executable, *shlex.split(command.removeprefix("python"))]
         process = subprocess.Popen(words, cwd=self.path, env=self.variables, **options)
         self.stack.callback(kill_with_children, process)
         return process

@@ -101,7 +101,7 @@ class Interfaces:
                     end = (await consumer.end_offsets([at]))[at]
                     committed = await consumer.committed(at)
                 return None if committed is None else end - committed
-            except (TimeoutError, KafkaError):
+            except TimeoutError, KafkaError:
                 return None
             finally:
                 with suppress(asyncio.CancelledError):

@@ -39,7 +39,7 @@ def process_of(node, name):
 def answer(node, path):
     try:
         return get(f"http://{node.addresses[0]}{path}")
-    except (URLError, ConnectionError):  # its gateway was killed
+    except URLError, ConnectionError:  # its gateway was killed
         return 0, ""
 
 

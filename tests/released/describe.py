@@ -120,7 +120,7 @@ def parameters(function: Any) -> list[list[Any]]:
     """Return [name, kind, is optional] for each argument."""
     try:
         signature = inspect.signature(function)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
     return [
         [

@@ -29,7 +29,7 @@ def value_of(name: str):
         return find_spec(name)
     try:
         return pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return None
 
 

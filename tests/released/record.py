@@ -15,13 +15,12 @@ from aegis_cluster import versions
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of, load_nodes
 from chaos.rolling.programs import Program, released
 from tests.integration.golden import pack
-from tests.needs import DJANGO6_PYTHON
 from tests.released import FOLDER, gateways, secret_cluster, stopped, topics
 
 
-def run(program: Program, module: str, *arguments: object, python=sys.executable, **options) -> str:
+def run(program: Program, module: str, *arguments: object, **options) -> str:
     """Run a module with the code of a release; return its output."""
-    command = [python, "-P", "-m", module, *map(str, arguments)]
+    command = [sys.executable, "-P", "-m", module, *map(str, arguments)]
     return subprocess.check_output(command, env=program.environment, text=True, **options)
 
 
@@ -57,7 +56,7 @@ def never_finalized_cluster(program: Program, folder: Path) -> None:
 
 
 def with_django(program: Program, verb: str, folder: Path) -> str:
-    return run(program, "tests.released.tasks", verb, folder, python=DJANGO6_PYTHON)
+    return run(program, "tests.released.tasks", verb, folder)
 
 
 def module_of(name: str, *words: str):

@@ -1,4 +1,4 @@
-"""Django's tasks and results, as the releases store them. It runs in Django 6's environment.
+"""Django's tasks and results, as the releases store them. It runs in a process of its own.
 
 python -m tests.released.tasks store FOLDER     # at the date `STORED`
 python -m tests.released.tasks continue FOLDER  # prints the results before and after workers ran

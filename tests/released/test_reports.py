@@ -15,7 +15,7 @@ from aegis_cluster.errors import OffsetOutOfRange
 from aegis_cluster.event import Event
 from chaos.rolling.programs import TODAY
 from tests.integration.golden import unpack
-from tests.needs import needs_django6, needs_postgres
+from tests.needs import needs_postgres
 from tests.released import every, outputs, program, record, reports
 from tests.released.dates import SOON, STORED, YEARS_LATER, booted_at
 from tests.released.embedded import finalize, release_of
@@ -167,7 +167,7 @@ def test_projections_and_sinks_continue_in_postgresql(folder):
     go_on("postgres", folder, SOON)
 
 
-@needs_django6
+@pytest.mark.processes
 @every("django.tar.gz")
 def test_djangos_results_are_kept_and_its_tasks_run(file, folder):
     before, after = json.loads(record.with_django(TODAY, "continue", folder))

@@ -163,7 +163,9 @@ async def history(seed):
 
 def one_at_a_time(patch):
     patch.setattr(payload, "read_all", lambda *_: None)
-    patch.setattr(message_batch, "decode_keys", lambda *all_: [*map(payload.decode_key, *all_)])
+    patch.setattr(
+        message_batch, "decode_keys", lambda *all_: [*map(payload.decode_key, *all_, strict=False)]
+    )
     patch.setattr(Model, "plain_reader", lambda *_: None)
     patch.setattr(source_step, "all_milliseconds", lambda *_: None)
     patch.setattr(window_steps, "batch_aggregator_of", lambda _: None)

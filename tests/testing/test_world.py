@@ -471,7 +471,7 @@ async def _write_and_read(world: World) -> int:
         for number in range(60):
             try:
                 await engine.publish("orders", Message(payload=number), timeout=10)
-            except (Refused, OutcomeUnknown):
+            except Refused, OutcomeUnknown:
                 continue
             stored.add(number)
             await asyncio.sleep(0.1)

@@ -60,9 +60,9 @@ def test_every_public_call_is_in_the_table():
 
 def test_a_new_public_call_is_found(monkeypatch):
     class Mailer:
-        def send(self, letter: "Letter"): ...  # noqa: F821
+        def send(self, letter: Letter): ...  # noqa: F821
         def attach(self, anything): ...
-        def close(self, timeout: "float | None"): ...
+        def close(self, timeout: float | None): ...
 
     module = ModuleType("mail")
     module.Mailer = Mailer

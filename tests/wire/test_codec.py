@@ -94,7 +94,7 @@ def test_a_codec_that_differs_is_noticed():
 
     wrong = SimpleNamespace(**vars(uncompiled) | {"validate": validate})
     with pytest.raises(AssertionError, match="read"):
-        list(map(fuzzer.run_case, [wrong] * 300, range(300)))
+        list(map(fuzzer.run_case, [wrong] * 300, range(300), strict=False))
 
 
 @codecs

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from dataclasses import InitVar, dataclass, field, make_dataclass
 from datetime import date, timedelta
 from decimal import Decimal
-from typing import Annotated, Any, Generic, Literal, NewType, TypeVar
+from typing import Annotated, Any, Literal, NewType, TypeAliasType, TypeVar
 from uuid import UUID
 
 import msgspec
 import pydantic
 import pytest
 from pydantic import AfterValidator, AliasPath, BaseModel, Field, PlainSerializer
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from aegis_cluster.errors import CorruptRecord, Misuse, UnsupportedPayload
 from aegis_cluster.event import Event
@@ -132,7 +132,7 @@ class Dog(BaseModel):
 
 
 @dataclass
-class Box(Generic[T]):
+class Box[T]:
     item: T
 
 
@@ -141,7 +141,7 @@ class BoxOfPets(Box[Cat | Dog]):
     pass
 
 
-class Crate(msgspec.Struct, Generic[T], frozen=True):
+class Crate[T](msgspec.Struct, frozen=True):
     items: list[T]
 
 

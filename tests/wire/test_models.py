@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, time, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 import pydantic
@@ -32,7 +32,6 @@ from tests.shop_models import (
     order,
 )
 
-T = TypeVar("T")
 SEEDED = settings(max_examples=25, deadline=None, derandomize=True)
 
 
@@ -48,7 +47,7 @@ class Cash:
 
 
 @dataclass
-class Envelope(Generic[T]):
+class Envelope[T]:
     body: list[T]
 
 
@@ -65,7 +64,7 @@ class Sale:
     pair: tuple[int, Card | Cash] = (0, Card(""))
     order: OrderModel | None = None
     wrapped: Envelope[Card | Cash] | None = None
-    earlier: "list[Sale]" = field(default_factory=list)
+    earlier: list[Sale] = field(default_factory=list)
     spans: frozenset[timedelta] = frozenset()
     data: bytes = b""
     opens: time = time(8)
@@ -297,7 +296,7 @@ class WithPath:
 
 @dataclass
 class Undefined:
-    other: "Missing"  # noqa: F821
+    other: Missing  # noqa: F821
 
 
 @pytest.mark.parametrize(

@@ -153,7 +153,7 @@ class Address(pydantic.BaseModel, alias_generator=str.upper, populate_by_name=Tr
 
 @dataclass
 class Tree:
-    children: list["Tree"] = field(default_factory=list)
+    children: list[Tree] = field(default_factory=list)
     weight: Annotated[float, msgspec.Meta(ge=0)] = 0
 
 

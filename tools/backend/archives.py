@@ -39,7 +39,7 @@ def with_compiled(pure: Path, modules: Path, folder: Path) -> Path:
     record = about.replace("WHEEL", "RECORD")
     del files[record]  # it comes last
     files[record] = b""
-    files[record] = "".join(map(record_line, files, files.values())).encode()
+    files[record] = "".join(map(record_line, files, files.values(), strict=False)).encode()
     folder.mkdir(parents=True, exist_ok=True)
     with ZipFile(made, "w") as wheel:
         for name, data in files.items():

@@ -12,7 +12,7 @@ import math
 import time
 from collections import defaultdict
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import psutil
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from tools.benchmarks.ours import Ours
     from tools.benchmarks.system import Figures, Work
 
-Totals: TypeAlias = dict[str, tuple[int, float]]
+type Totals = dict[str, tuple[int, float]]
 """The number of flights and the sum of their delays, by carrier."""
 
 ROWS_MIN: Final = 75_000

@@ -112,7 +112,7 @@ class Comparison:
         self._broken: set[str] = set()
         self.failures: list[str] = []
 
-    def run(self, sides: Mapping[str, Collection[str]]) -> Generator[tuple[str, Turns], None, None]:
+    def run(self, sides: Mapping[str, Collection[str]]) -> Generator[tuple[str, Turns]]:
         """Measure rows with these sides, and yield each one as soon as it is known."""
         left = dict(sides)
         try:

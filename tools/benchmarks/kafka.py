@@ -282,9 +282,7 @@ class KafkaClient:
             consumer.subscribe([topic])
         return consumer
 
-    async def read(
-        self, topic: str, count: int, group: str | None = None
-    ) -> AsyncGenerator[int, None]:
+    async def read(self, topic: str, count: int, group: str | None = None) -> AsyncGenerator[int]:
         with contextlib.closing(self._consumer(topic, group)) as consumer:
             while count > 0:
                 messages = consumer.consume(min(count, 10_000), 1.0)
@@ -295,7 +293,7 @@ class KafkaClient:
                 yield size
                 await asyncio.sleep(0)
 
-    async def read_dicts(self, topic: str, count: int, group: str) -> AsyncGenerator[int, None]:
+    async def read_dicts(self, topic: str, count: int, group: str) -> AsyncGenerator[int]:
         decode = msgspec.json.Decoder().decode
         with contextlib.closing(self._consumer(topic, group)) as consumer:
             while count > 0:
@@ -307,7 +305,7 @@ class KafkaClient:
                 yield total
                 await asyncio.sleep(0)
 
-    async def read_orders(self, topic: str, count: int, form: Form) -> AsyncGenerator[int, None]:
+    async def read_orders(self, topic: str, count: int, form: Form) -> AsyncGenerator[int]:
         decode = form.decode
         points = form.points
         with contextlib.closing(self._consumer(topic, None)) as consumer:

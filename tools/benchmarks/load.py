@@ -131,7 +131,7 @@ async def tasks(system: Ours, seconds: float) -> Work:
         yield turn
 
 
-async def reading_rate(sums: AsyncGenerator[int, None], count: int, total: int) -> float:
+async def reading_rate(sums: AsyncGenerator[int], count: int, total: int) -> float:
     """Return the records a second from the first ones to the last, without the time that a client
     needs to begin and to end.
 

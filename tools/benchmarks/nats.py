@@ -199,7 +199,7 @@ class Nats:
 
     # Reading
 
-    async def read(self, topic: str, count: int) -> AsyncGenerator[int, None]:
+    async def read(self, topic: str, count: int) -> AsyncGenerator[int]:
         """A callback is quicker than `fetch` and `async for`, and keeps pace with the server."""
         sizes: asyncio.Queue[int] = asyncio.Queue()
         left = size = 0

@@ -156,9 +156,7 @@ class Ours(OurNodes):
             return self._engine.subscribe(topic, EARLIEST)
         return self._engine.subscribe(topic, group=group, start="earliest")
 
-    async def read(
-        self, topic: str, count: int, group: str | None = None
-    ) -> AsyncGenerator[int, None]:
+    async def read(self, topic: str, count: int, group: str | None = None) -> AsyncGenerator[int]:
         size = 0
         async with self._subscribe(topic, group) as subscriber:
             async for message in subscriber:
@@ -170,7 +168,7 @@ class Ours(OurNodes):
                     if count == 0:
                         return
 
-    async def read_dicts(self, topic: str, count: int, group: str) -> AsyncGenerator[int, None]:
+    async def read_dicts(self, topic: str, count: int, group: str) -> AsyncGenerator[int]:
         total = 0
         async with self._subscribe(topic, group) as subscriber:
             async for message in subscriber:
@@ -182,7 +180,7 @@ class Ours(OurNodes):
                     if count == 0:
                         return
 
-    async def read_orders(self, topic: str, count: int, form: Form) -> AsyncGenerator[int, None]:
+    async def read_orders(self, topic: str, count: int, form: Form) -> AsyncGenerator[int]:
         points = form.points
         total = 0
         async with self._engine.subscribe(topic, EARLIEST, type=form.kind) as subscriber:

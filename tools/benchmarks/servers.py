@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import subprocess
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import psutil
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
-Commands: TypeAlias = "Mapping[str, Sequence[str | Path]]"
+type Commands = Mapping[str, Sequence[str | Path]]
 """The programs to run with their arguments, by the name of the node."""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import time
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.bench.figures import WrongCount
 
@@ -34,14 +34,14 @@ SUMMED: Final = "distance"
 """The field that readers of dicts look at."""
 _numbers = itertools.count()
 
-Figures: TypeAlias = dict[str, float]
-Turn: TypeAlias = "Callable[[], Awaitable[Figures]]"
-Work: TypeAlias = "AsyncIterator[Turn]"
+type Figures = dict[str, float]
+type Turn = Callable[[], Awaitable[Figures]]
+type Work = AsyncIterator[Turn]
 """A context manager gets a system and the seconds of a turn. It prepares the input, yields the
 function that does a turn, and then checks what all turns have left."""
-Record: TypeAlias = "tuple[str | None, Any, dict[str, str] | None]"
+type Record = tuple[str | None, Any, dict[str, str] | None]
 """A key, a value and headers."""
-Writer: TypeAlias = "Callable[[str, Load], Awaitable[None]]"
+type Writer = Callable[[str, Load], Awaitable[None]]
 """Hands records for a topic to the client. It may return before they are stored."""
 
 
@@ -81,7 +81,7 @@ class System(Protocol):
     async def write_one(self, topic: str, record: Record) -> None:
         """Write a record, and return when it is acknowledged. Tries until then."""
 
-    def read(self, topic: str, count: int) -> AsyncGenerator[int, None]:
+    def read(self, topic: str, count: int) -> AsyncGenerator[int]:
         """Read `count` records from the start, and look at the value of each one.
 
         Yields the size of the values since the last time, every few thousand records.
@@ -103,16 +103,16 @@ class System(Protocol):
 class GroupSystem(System, Protocol):
     """A cluster with consumer groups, whose client also has the writers `lz4` and `dicts`."""
 
-    def read(self, topic: str, count: int, group: str | None = None) -> AsyncGenerator[int, None]:
+    def read(self, topic: str, count: int, group: str | None = None) -> AsyncGenerator[int]:
         """See `System.read`. With a group, its only member reads, and commits by itself."""
 
-    def read_dicts(self, topic: str, count: int, group: str) -> AsyncGenerator[int, None]:
+    def read_dicts(self, topic: str, count: int, group: str) -> AsyncGenerator[int]:
         """The same for decoded JSON, with the sums of `SUMMED` in place of sizes."""
 
     async def write_orders(self, topic: str, load: Load, form: Form) -> None:
         """Hand typed records to the client, with one call for each."""
 
-    def read_orders(self, topic: str, count: int, form: Form) -> AsyncGenerator[int, None]:
+    def read_orders(self, topic: str, count: int, form: Form) -> AsyncGenerator[int]:
         """Read typed records without a group, and yield the sums of their points."""
 
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from tools.benchmarks.ours import Ours
     from tools.benchmarks.system import Figures, Work
 
-    Commits = AsyncGenerator[None, None]
+    Commits = AsyncGenerator[None]
 
 PER_COMMIT: Final = 1_000
 COMMITS: Final = 60

@@ -15,16 +15,18 @@ from itertools import pairwise
 from types import FunctionType
 from typing import Final
 
+from aegis_cluster.basics import signatures
+
 _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
 def without_supplied(function: Callable[..., object]) -> Signature:
     """Return the signature without the parameters that a decorator appears to supply."""
-    signature = inspect.signature(function)
+    signature = signatures.signature(function)
     wrappers = list(_wrappers(function))
     for wrapper in wrappers:
-        own = inspect.signature(wrapper, follow_wrapped=False).parameters
+        own = signatures.signature(wrapper, follow_wrapped=False).parameters
         is_explicit = not any(parameter.kind in VARIADIC for parameter in own.values())
         if is_explicit and own.keys() <= signature.parameters.keys():
             return signature.replace(parameters=[signature.parameters[name] for name in own])
@@ -48,7 +50,7 @@ def without_supplied(function: Callable[..., object]) -> Signature:
 def hides_function(function: Callable[..., object]) -> bool:
     """Whether this is the wrapper of a decorator that lacks `functools.wraps`."""
     inner = inspect.unwrap(function)
-    kinds = [parameter.kind for parameter in inspect.signature(function).parameters.values()]
+    kinds = [parameter.kind for parameter in signatures.signature(function).parameters.values()]
     takes_anything = bool(kinds) and all(kind in VARIADIC for kind in kinds)
     return takes_anything and any(map(inspect.isfunction, closure_of(inner)))
 

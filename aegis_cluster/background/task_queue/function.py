@@ -6,9 +6,10 @@ The sender is the engine or transaction that enqueues a call.
 from __future__ import annotations
 
 import functools
+import inspect
 import uuid
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, Unpack
 
 from aegis_cluster.background.task_queue.connection import TaskConnection
 from aegis_cluster.background.task_queue.handle import BlockingTaskHandle, TaskHandle
@@ -46,7 +47,7 @@ class FunctionQueue(Protocol):
         """Create the topic and its queue at their first use."""
 
 
-class TaskFunction(Generic[P, Returned, Result]):
+class TaskFunction[**P, Returned, Result]:
     """A function that `TaskQueue.task` has decorated. Calling it runs the function here and now.
 
     `Returned` is what such a call returns, and `Result` what that gives once it is awaited.
@@ -217,5 +218,5 @@ class AsyncTaskFunction(TaskFunction[P, Returned, Result]):
 
 
 # As a decorator, this would hide the signatures from type checkers.
-python_internals.mark_coroutine_function(AsyncTaskFunction.__call__)
-python_internals.mark_coroutine_function(TaskFunction.enqueue)
+inspect.markcoroutinefunction(AsyncTaskFunction.__call__)
+inspect.markcoroutinefunction(TaskFunction.enqueue)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from aegis_cluster.basics.guesses import guesses
 from aegis_cluster.client.fixed_arguments import copies_args
@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from aegis_cluster.client.tasks.status import TaskStatus
     from aegis_cluster.client.tasks.task import Task
     from aegis_cluster.client.tasks.timeline import TaskStep
-
-R_co = TypeVar("R_co", covariant=True)
 
 
 class _Handle:
@@ -37,7 +35,7 @@ class _Handle:
         return f"<{type(self).__name__} {self.id}>"
 
 
-class TaskHandle(_Handle, Generic[R_co]):
+class TaskHandle[R_co](_Handle):
     """A `Task` with a typed result, made by `function.enqueue`. Any event loop may use it."""
 
     async def result(self, timeout: Timeout = None) -> R_co:
@@ -78,7 +76,7 @@ class TaskHandle(_Handle, Generic[R_co]):
         return await self._connection.call(partial(self._task.steps, timeout=timeout))
 
 
-class BlockingTaskHandle(_Handle, Generic[R_co]):
+class BlockingTaskHandle[R_co](_Handle):
     """A `TaskHandle` for code that blocks, made by `function.enqueue_blocking`."""
 
     def result(self, timeout: Timeout = None) -> R_co:

@@ -54,7 +54,9 @@ def restored(value: Any, kind: Any) -> Any:
     if type(value) not in _SERIES:
         return value
     is_fixed = get_origin(kind) is tuple and inner[-1] is not Ellipsis
-    return type(value)(map(restored, value, inner if is_fixed else inner[:1] * len(value)))
+    return type(value)(
+        map(restored, value, inner if is_fixed else inner[:1] * len(value), strict=False)
+    )
 
 
 def _is_path(kind: Any) -> bool:

@@ -24,6 +24,7 @@ import msgspec
 
 from aegis_cluster.background.task_queue import model_fields, paths
 from aegis_cluster.background.task_queue.decorators import VARIADIC, without_supplied
+from aegis_cluster.basics import signatures
 from aegis_cluster.client.subscriptions.definitions import describe_type
 from aegis_cluster.client.tasks.results import with_lists
 from aegis_cluster.errors import CorruptRecord, Misuse, UnsupportedPayload
@@ -118,7 +119,7 @@ class TaskSignature:
     def __init__(self, function: Callable[..., object], name: str) -> None:
         self.function = function
         self.name = name
-        self._signature = inspect.signature(function)
+        self._signature = signatures.signature(function)
         self._outer = without_supplied(function)
         self._fields: dict[frozenset[str], _Fields] = {}
 
@@ -295,7 +296,7 @@ class TaskSignature:
     def _annotation(self, name: str) -> Any:
         """Evaluate one annotation, whatever the others are. Raises `NameError`."""
         inner = inspect.unwrap(self.function)
-        annotations = getattr(self.function, "__annotations__", {})
+        annotations = signatures.annotations_of(self.function)
         if name not in annotations:
             return Any
         holder = SimpleNamespace(__annotations__={name: annotations[name]})

@@ -16,6 +16,7 @@ import msgspec
 
 from aegis_cluster.background.task_queue.function import TaskFunction
 from aegis_cluster.background.task_queue.signature import TaskSignature
+from aegis_cluster.basics import signatures
 from aegis_cluster.client.tasks.signals import checked_name
 from aegis_cluster.client.user_functions import is_generator
 from aegis_cluster.errors import Misuse
@@ -66,7 +67,7 @@ class Arguments:
             function = function.func
         if kwargs:
             with suppress(TypeError, ValueError):  # the call will say what is wrong
-                bound = inspect.signature(plain(function)).bind(*args, **kwargs)
+                bound = signatures.signature(plain(function)).bind(*args, **kwargs)
                 args = bound.args
                 kwargs = bound.kwargs
         self._values = [*args, *sorted(kwargs.items())] if kwargs else args
@@ -85,10 +86,11 @@ def signature_of(function: Callable[..., Any]) -> TaskSignature:
         return function.signature
     inner = inspect.unwrap(function)
     inner = getattr(inner, "__func__", inner)
-    if not (inspect.isfunction(inner) and hasattr(function, "__annotations__")):
+    if not (inspect.isfunction(inner) and hasattr(function, "__annotate__")):
         return signature_of(_untyped)
     # Functions that are defined within a workflow are new objects in each attempt.
-    key = (inner.__code__, id(inner.__globals__), id(function.__annotations__.get("return")))
+    result = signatures.annotations_of(function).get("return")
+    key = (inner.__code__, id(inner.__globals__), id(result))
     if (signature := _SIGNATURES.get(key)) is None:
         signature = TaskSignature(function, function.__name__)
         signature.check_result()
@@ -127,7 +129,7 @@ def _digest(values: Sequence[object]) -> bytes:
 def _encoded(value: object) -> bytes:
     try:
         return _ENCODE(value)
-    except (TypeError, ValueError, OverflowError, RecursionError):
+    except TypeError, ValueError, OverflowError, RecursionError:
         pass
     with suppress(RecursionError):
         if isinstance(value, dict):  # with keys that are no texts

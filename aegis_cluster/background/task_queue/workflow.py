@@ -154,7 +154,7 @@ class Workflow:
         listed = arguments.iterable(handles, "children", "give a list, such as [child]")
         try:
             children = [self._children[handle.id] for handle in listed]
-        except (AttributeError, KeyError):
+        except AttributeError, KeyError:
             raise Misuse("join() takes a list of what spawn() has returned in this task.") from None
         blockers = {
             address: ids
@@ -164,7 +164,7 @@ class Workflow:
 
         def decode(results: list[bytes]) -> Decoded:
             signatures = (child.function.signature for child in children)
-            decoded = list(map(decode_result, signatures, results))
+            decoded = list(map(decode_result, signatures, results, strict=False))
             return Decoded([each.value for each in decoded], sum(each.ignored for each in decoded))
 
         addresses = tuple([child.address for child in children])

@@ -114,7 +114,9 @@ class NewReplica:
                 log.roll_ms and headers[end].time_ms - headers[first].time_ms >= log.roll_ms // 4
             ):
                 continue
-            log.write(log.stage_frames(map(Framed, headers[first:end], frames[first:end])))
+            log.write(
+                log.stage_frames(map(Framed, headers[first:end], frames[first:end], strict=False))
+            )
             self._cache.trim()
             first = end
             if log.dirty.sealed:  # their files stay open until they are synced

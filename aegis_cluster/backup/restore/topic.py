@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from difflib import get_close_matches
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.backup.restore.endings import OpenWorkResolver
 from aegis_cluster.backup.restore.tasks import TaskRestore, read_tasks
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.layout import BatchHeader
     from aegis_cluster.wire.messages.base import Request
 
-R = TypeVar("R", bound=Message)
 
 REQUEST_BYTES: Final = 1 * MIB
 TRY_S: Final = 10.0
@@ -268,7 +267,7 @@ def _restorable(saved: SavedCluster, source: str, name: str) -> TopicInfo:
     return topics[source]
 
 
-async def _ask(
+async def _ask[R: Message](
     cluster: ClusterClient,
     info: TopicInfo,
     partition: int,

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from contextvars import Context
 
 T = TypeVar("T")
-Item = TypeVar("Item")
 
 AT_ONCE: Final = 64
 CANCEL_AGAIN_S = 60.0
@@ -161,7 +160,7 @@ async def background_tasks(
         await _cancel_and_wait(tasks)
 
 
-async def map_concurrently(
+async def map_concurrently[Item, T](
     work: Callable[[Item], Awaitable[T]], items: Iterable[Item], at_once: int = AT_ONCE
 ) -> list[T]:
     """Work off a list with up to `at_once` items under way, and return the results in its order.

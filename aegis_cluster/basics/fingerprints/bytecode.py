@@ -111,7 +111,7 @@ def _instructions(code: CodeType) -> Iterator[_Instruction]:
             text = ""
             target = raw.argval
         elif (name, raw.argrepr) == ("BINARY_OP", "[]"):
-            name = "BINARY_SUBSCR"  # as before Python 3.14
+            name = "BINARY_SUBSCR"  # the name in stored fingerprints
         yield _Instruction(raw.offset, name, raw.argval, text, effect, target)
 
 

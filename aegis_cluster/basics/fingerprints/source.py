@@ -41,7 +41,7 @@ def _parsed(source: str, flags: int) -> _File:
             tree = ast.parse(source)
             flags |= ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
             module = compile(tree, "", "exec", flags, dont_inherit=True)
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         return _File(frozenset(), {})
     definitions: dict[tuple[int, str], list[Definition]] = {}
     for node in ast.walk(tree):

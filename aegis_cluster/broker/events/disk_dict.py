@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.events.backing import TableStorage
     from aegis_cluster.storage.files.runs import RunWriter, SortedRun
 
-K = TypeVar("K")
-V = TypeVar("V")
 
 MERGE_STEP_ROWS = 2_048
 """The rows that one step merges. Each row is merged ten to twenty times in its life."""
@@ -56,7 +54,7 @@ class _Merge:
         return len(rows)
 
 
-class DiskDict(Generic[K, V]):
+class DiskDict[K, V]:
     """The dictionary. Its values are immutable, and never None.
 
     A method that reads or writes raises `Corruption` or `StorageFailed` if the files fail.

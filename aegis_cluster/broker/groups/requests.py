@@ -337,7 +337,7 @@ def _with_details(
 def _share_topics(group: StoredGroup) -> tuple[str, ...] | None:
     try:
         summary = hosted.ShareSummary.read(group.hosted.heading.state)
-    except (DecodeError, ValueError, RecursionError):  # the coordinator stores any state
+    except DecodeError, ValueError, RecursionError:  # the coordinator stores any state
         return None
     return summary.topics if summary.kind == "share" and not group.members else None
 

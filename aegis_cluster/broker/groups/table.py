@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, repeat
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.replica.state_machine import RestorePoint
     from aegis_cluster.wire.messages.reports import ConsumerIdentity
 
-T = TypeVar("T")
 
 GROUPS: Final = "groups"
 POSITIONS: Final = "positions"
@@ -401,7 +400,7 @@ def _slices(
             yield [PENDING, producer, epoch, values]
 
 
-def _cut(rows: Iterable[T], count: int, size_of: Callable[[T], int]) -> Iterator[list[T]]:
+def _cut[T](rows: Iterable[T], count: int, size_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Yield so many rows at a time, or fewer if they are large."""
     part: list[T] = []
     size = 0

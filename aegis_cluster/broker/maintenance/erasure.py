@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster import versions
 from aegis_cluster.basics.topic_roles import PROCESSOR
@@ -71,7 +71,7 @@ class _Call(NamedTuple):
     shard: PeerKey | None = None
 
 
-_Steps: TypeAlias = Generator[list[_Call], list[Any], Any]
+type _Steps = Generator[list[_Call], list[Any], Any]
 """Yields calls, and gets their replies, with None for each that has failed."""
 
 

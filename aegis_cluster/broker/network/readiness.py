@@ -11,14 +11,12 @@ The rule it protects: the thread never sleeps while a socket has an unread messa
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 import zmq
 
 from aegis_cluster.host import system
 from aegis_cluster.network.zeromq import has_input
 
-Source: TypeAlias = zmq.Socket[bytes] | int
+type Source = zmq.Socket[bytes] | int
 """A ZeroMQ socket or a plain descriptor."""
 
 

@@ -162,7 +162,7 @@ class SnapshotServer:
             )
         try:
             data = capture.take(chunk)
-        except (Corruption, StorageFailed):
+        except Corruption, StorageFailed:
             del self._captures[number]  # a repeat would take the failed read for the end
             raise
         capture.expires_ms = self._env.now_ms + CAPTURE_MS

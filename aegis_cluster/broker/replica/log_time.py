@@ -150,7 +150,7 @@ class LogClock:
         try:
             skipped_ms, clocks = unpack_body(payload)
             self._note(ClockSetting(at, time_ms, int(skipped_ms), dict(clocks)))
-        except (CorruptLog, TypeError, ValueError):
+        except CorruptLog, TypeError, ValueError:
             self._note(ClockSetting(at, time_ms))
 
     def forget_clocks(self) -> None:

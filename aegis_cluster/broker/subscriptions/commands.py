@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import MutableSequence
 from enum import IntEnum
-from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
+from typing import Any, ClassVar, Final, NamedTuple
 
 import msgspec
 
@@ -49,7 +49,7 @@ def key_of(request: SubscriptionRequest[Any]) -> Key:
     return Key(request.topic, request.name)
 
 
-Rules: TypeAlias = StoredQueueSettings
+Rules = StoredQueueSettings
 
 
 class OffsetRun(NamedTuple):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from aegis_cluster.cdc.selection import CDCConfig
     from aegis_cluster.client.plans import Definition
 
-T = TypeVar("T")
 _OPERATIONS: Final = tuple(sorted(operation.name.lower() for operation in Operation))
 
 
@@ -135,7 +134,7 @@ def as_json(value: msgspec.Struct) -> Definition:
     return plain
 
 
-def from_json(saved: Definition, kind: type[T]) -> T:
+def from_json[T](saved: Definition, kind: type[T]) -> T:
     """Decode a definition. Raises `ConfigError` if it is damaged, or of another kind of part."""
     try:
         return msgspec.convert(saved, kind)

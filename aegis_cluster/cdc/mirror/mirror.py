@@ -223,7 +223,7 @@ class Mirror(FeedFollower):
         try:
             if self._is_on_server and self._running is not None:
                 await self._do(self._check_target)
-        except (SourceError, SourceUnavailable):
+        except SourceError, SourceUnavailable:
             self._look_at = 0.0  # its own task deals with that
             return True
         return False

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.cdc.feed_log import FeedLog
 from aegis_cluster.client.read.checkpoint import Checkpoint, Point
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.wire.descriptions import TopicInfo
 
-Rows: TypeAlias = "Mapping[tuple[str, int], int]"
+type Rows = Mapping[tuple[str, int], int]
 """Stored offsets, by the name or pattern of tables, and a partition's or another number."""
 
 _FEED = -3

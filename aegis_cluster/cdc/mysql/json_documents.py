@@ -86,7 +86,7 @@ def _container(kind: int, data: bytes) -> str:
         items.append(_value(data[at], data, position))
         at += 1 + width
     if kind in _OBJECTS:
-        return f"{{{', '.join(map(str.__add__, names, items))}}}"
+        return f"{{{', '.join(map(str.__add__, names, items, strict=False))}}}"
     return f"[{', '.join(items)}]"
 
 

@@ -276,7 +276,7 @@ class ChangeStream:
         if not sql.isascii() and query.collation is not None and _BY_SERVER not in sql[-80:]:
             try:
                 sql = self._decoder(query.collation)(sql)
-            except (SourceError, ValueError):
+            except SourceError, ValueError:
                 return statements.not_understood()
         if isinstance(sql, bytes):
             sql = sql.decode("utf-8", "surrogateescape")

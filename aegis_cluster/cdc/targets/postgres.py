@@ -479,6 +479,6 @@ def _is_document(value: Any) -> bool:
     """Whether a value is the text of a JSON document, which is how MariaDB and SQLite store one."""
     try:
         msgspec.json.decode(value, type=msgspec.Raw)
-    except (TypeError, ValueError, RecursionError, msgspec.DecodeError):
+    except TypeError, ValueError, RecursionError, msgspec.DecodeError:
         return False
     return isinstance(value, str)

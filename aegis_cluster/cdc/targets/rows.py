@@ -63,7 +63,9 @@ class RowWriter:
         where, values = self._where(table, key)
         if is_exact and (spelled := {n: v for n, v in key.items() if isinstance(v, _SPELLED)}):
             placeholders, more = self._target.bound(table, spelled)
-            same = map(self._target.same_text.format, map(quoted, spelled), placeholders)
+            same = map(
+                self._target.same_text.format, map(quoted, spelled), placeholders, strict=False
+            )
             where = " AND ".join([where, *same])
             values = values + more
         self._target.write(f"DELETE FROM {self._target.named(table)} WHERE {where}", values)

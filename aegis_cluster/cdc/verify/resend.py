@@ -54,7 +54,7 @@ async def resend(
 
             async def send(rows: Sequence[Change]) -> VerifyCheckpoint:
                 try:
-                    async with asyncio.timeout(wait_s):  # 3.11's `wait_for` can drop a Ctrl-C
+                    async with asyncio.timeout(wait_s):
                         return await checkpoints.reach(rows, watch)
                 except TimeoutError:
                     raise SourceError(CONNECTOR_BEHIND) from None

@@ -84,5 +84,5 @@ def _row(schedule: ScheduleDescription) -> tuple[str, ...]:
 def _local(time: datetime, zone: str) -> str:
     try:
         return time.astimezone(ZoneInfo(zone)).isoformat(timespec="seconds")
-    except (KeyError, ValueError, OSError):  # this machine lacks the zone
+    except KeyError, ValueError, OSError:  # this machine lacks the zone
         return time.astimezone(UTC).isoformat(timespec="seconds")

@@ -154,7 +154,7 @@ def _of_path(path: Path, timeout: float) -> Checks:
 def _is_connector(path: Path) -> bool:
     try:
         return "cdc" in tomllib.loads(path.read_text(encoding="utf-8-sig"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

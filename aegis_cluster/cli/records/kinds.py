@@ -92,5 +92,5 @@ def _is_value_a_line(head: str) -> bool:
     first, _, rest = head.lstrip().partition("\n")
     try:
         return not isinstance(json.loads(first), list) or bool(rest.strip())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False

@@ -68,7 +68,7 @@ def parquet_rows(source: Source, first: int) -> Iterator[Row]:
 def _values(column: Any) -> list[Any]:
     try:
         values: list[Any] = column.to_pylist()
-    except (ValueError, OverflowError):  # times that `datetime` cannot hold, such as nanoseconds
+    except ValueError, OverflowError:  # times that `datetime` cannot hold, such as nanoseconds
         values = column.cast("string").to_pylist()
     return values
 

@@ -111,7 +111,7 @@ class CsvInput:
             elif fields == self._header:
                 self._source.remark([REPEATED], line)
                 continue
-            if is_first and any(map(eq, names, fields)):
+            if is_first and any(map(eq, names, fields, strict=False)):
                 self._doubt_the_header()
             is_first = False
             values = dict(zip(names, fields, strict=False))

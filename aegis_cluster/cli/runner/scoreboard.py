@@ -14,7 +14,7 @@ import struct
 import threading
 import zlib
 from collections.abc import Callable
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -44,8 +44,6 @@ _STATUS_AT = 16
 _ORDERS_AT = 4 * MIB
 _SLOTS_AT = 5 * MIB
 _BYTES: Final = _SLOTS_AT + SLOTS_MAX * _SLOT.size
-
-T = TypeVar("T")
 
 
 class Settings(msgspec.Struct, frozen=True):
@@ -141,7 +139,7 @@ class RunningJob(NamedTuple):
         return f"{self.queue.topic}/{self.partition}/{self.lock.offset}"
 
 
-class _Shared(Generic[T]):
+class _Shared[T]:
     """A value at a place of the shared memory. One process writes it, and the other reads it."""
 
     def __init__(self, memory: mmap.mmap, at: int, kind: type[T]) -> None:

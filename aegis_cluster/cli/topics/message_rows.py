@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.client import resending
 from aegis_cluster.client.message import to_row
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import Record
 
-    Position: TypeAlias = tuple[str, int, int]
+    type Position = tuple[str, int, int]
 
 NO_PARTITION: Final = "message of a partition that the topic lacks was partitioned anew"
 DELAYED: Final = "delayed message does not keep its partition"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import (
     ConfigError,
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from aegis_cluster.errors import AegisError
     from aegis_cluster.wire.messages.base import Request
 
-R = TypeVar("R", bound=Message)
 
 REPLY_S: Final = 8.0
 """Seconds to wait for the controller, which asks all nodes first."""
@@ -29,7 +28,7 @@ LOOK_EVERY_S: Final = 0.5
 LOOK_S: Final = 10.0
 
 
-async def ask(cluster: ClusterClient, request: Request[R], deadline: float) -> R:
+async def ask[R: Message](cluster: ClusterClient, request: Request[R], deadline: float) -> R:
     """Send one of `wire.messages.moves` to the controller. Raises as `ask_controller` does."""
     return await cluster.ask_controller(request, deadline, reply_s=REPLY_S)
 

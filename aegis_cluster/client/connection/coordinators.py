@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
 
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.protocol import WireBuffer
 
-R = TypeVar("R", bound=Message)
 
 COORDINATOR_REPLY_S: Final = 3.0
 """Seconds to wait for the reply of a coordinator. Heartbeats have another limit."""
@@ -62,7 +61,7 @@ async def exists(cluster: ClusterClient, deadline: float, name: str) -> bool:
     return name in cluster.metadata.topics
 
 
-async def ask_coordinator(
+async def ask_coordinator[R: Message](
     cluster: ClusterClient,
     request: CoordinatorRequest[R],
     deadline: float,
@@ -97,7 +96,7 @@ async def ask_coordinator(
     )
 
 
-async def ask_all(
+async def ask_all[R: Message](
     cluster: ClusterClient, request: Callable[[int], CoordinatorRequest[R]], deadline: float
 ) -> list[R]:
     """Send a request to the coordinator of every partition.

@@ -9,15 +9,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from aegis_cluster.basics.concurrency.tasks import Tasks
 from aegis_cluster.errors import AegisError
 
-T = TypeVar("T")
 
-
-async def first_answer(
+async def first_answer[T](
     asks: Sequence[Callable[[], Coroutine[Any, Any, T | AegisError]]], silent_s: float
 ) -> tuple[T | None, list[AegisError]]:
     """Return the first reply (None if there is none), and the errors of the other nodes.

@@ -10,7 +10,7 @@ means that it was not; `OutcomeUnknown` means that this is not known.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from aegis_cluster.client.connection.cluster import CONNECT_S, ClusterClient
 from aegis_cluster.client.connection.failures import is_transient
@@ -32,11 +32,8 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.base import Message, Request
 
-T = TypeVar("T")
-R = TypeVar("R", bound="Message")
 
-
-async def ask_leader(
+async def ask_leader[T](
     cluster: ClusterClient,
     find: Callable[[], Awaitable[TopicInfo]],
     partition: int,
@@ -150,7 +147,7 @@ def same_topic(
     return find
 
 
-async def ask_partition(
+async def ask_partition[R: "Message"](
     cluster: ClusterClient,
     info: TopicInfo,
     partition: int,

@@ -560,7 +560,7 @@ class Link:
             self._dialer.socket.silent_ms = SILENT_MS + max(0, link_ms - LINK_TIMEOUT_MS_DEFAULT)
 
 
-def reply_to(request: Request[R], reply: Reply) -> R:
+def reply_to[R: "Message"](request: Request[R], reply: Reply) -> R:
     """Parse the reply to a request. Raises `OutcomeUnknown` if it is invalid."""
     try:
         return read(request.reply(), reply.fields)

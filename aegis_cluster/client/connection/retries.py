@@ -9,14 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.client.connection.failures import is_transient, more_informative
 from aegis_cluster.client.connection.in_flight import IN_FLIGHT
 from aegis_cluster.errors import AegisError, OutcomeUnknown, StreamHeld
-
-T = TypeVar("T")
 
 RETRY_BACKOFF: Final = Backoff(0.02, 0.5, factor=1.5)
 """The pauses between the attempts of one request."""
@@ -42,7 +40,7 @@ class FailedAttempts:
     is_unsure: bool = False
 
 
-async def retry_until(
+async def retry_until[T](
     deadline: float,
     ask: Callable[[FailedAttempts], Awaitable[T]],
     late: Callable[[FailedAttempts], AegisError],
@@ -91,7 +89,7 @@ async def retry_until(
     raise verdict from (verdict.__cause__ if verdict is failures.best else failures.best)
 
 
-async def retry_transient(attempt: Callable[[], Awaitable[T]]) -> T:
+async def retry_transient[T](attempt: Callable[[], Awaitable[T]]) -> T:
     """Repeat an attempt for as long as its failures are transient."""
     while True:
         try:

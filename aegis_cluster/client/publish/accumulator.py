@@ -82,7 +82,7 @@ class Accumulator:
         try:
             while (batch := self._add_row(info, None, row, deadline, is_fixed)) is None:
                 deadline = await self.wait_for_space(deadline, is_fixed)
-        except (KeyRequired, MessageTooLarge):
+        except KeyRequired, MessageTooLarge:
             await self._cluster.refresh([info.name], deadline)  # it may have been altered
             if self._cluster.metadata.topic(info.name).settings == info.settings:
                 raise

@@ -213,7 +213,7 @@ async def checked_topic(
     info = await accumulator.sender.find_topic(topic, deadline)
     try:
         check_message(info, row_bytes(row), has_key=row[1] is not None)
-    except (KeyRequired, MessageTooLarge):
+    except KeyRequired, MessageTooLarge:
         await cluster.refresh([info.name], deadline)  # it may have been altered
         info = cluster.metadata.topic(info.name)
         check_message(info, row_bytes(row), has_key=row[1] is not None)

@@ -516,7 +516,7 @@ class ReadBuffer:
         wait_s = self._session.request_timeout if deadline is None else deadline - now
         try:
             await self._schemas.load(now + max(wait_s, REGISTRY_WAIT_S_MIN))
-        except (RequestTimeout, Unavailable, OutcomeUnknown):
+        except RequestTimeout, Unavailable, OutcomeUnknown:
             return False
         finally:
             self.is_waiting = False

@@ -83,7 +83,7 @@ class Checkpoint:
             are_numbers = all(type(n) is int and 0 <= n <= NUMBER_MAX for n in numbers)
             if not are_numbers or prints.keys() - offsets.keys():
                 raise ValueError(given)
-        except (ValueError, AttributeError):
+        except ValueError, AttributeError:
             raise Misuse(
                 f"{given!r:.80} is not a position or a checkpoint, such as '0:17,1:4'."
             ) from None

@@ -109,7 +109,7 @@ def is_same(value: Any, wanted: Any) -> bool:
     try:
         value, wanted = _of_one_type(value, wanted)
         return bool(value == wanted) and isinstance(value, bool) == isinstance(wanted, bool)
-    except (ValueError, ArithmeticError, RecursionError):
+    except ValueError, ArithmeticError, RecursionError:
         return False
 
 
@@ -143,7 +143,7 @@ def _is_in_order(value: Any, sign: str, text: str) -> bool:
                 wanted = datetime.fromisoformat(text)
         value, wanted = _of_one_type(value, wanted)
         return not isinstance(value, bool | bytes) and bool(_ORDERS[sign](value, wanted))
-    except (ValueError, TypeError, ArithmeticError, RecursionError):
+    except ValueError, TypeError, ArithmeticError, RecursionError:
         return False
 
 

@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator
 from contextlib import aclosing
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic
 
 from aegis_cluster.basics.payload_types import ModelT
 from aegis_cluster.client.message import ReceivedMessage, from_record
@@ -33,10 +33,8 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import Record
 
-M = TypeVar("M", bound=ReceivedMessage)
 
-
-class Messages(Generic[M]):
+class Messages[M: ReceivedMessage]:
     """Stored messages. `await` it for a list, or use `async for`, which keeps only a few in memory
     at a time. Each use reads the messages again."""
 

@@ -130,7 +130,7 @@ async def share_progress(
             missing = SubscriptionNotFound("There are no queues.")
             try:
                 state = await ask_coordinator(cluster, request, deadline, missing=missing)
-            except (SubscriptionNotFound, TopicNotFound):
+            except SubscriptionNotFound, TopicNotFound:
                 continue
             progress |= {TopicPartition(topic, row.partition): row for row in state.progress}
             break

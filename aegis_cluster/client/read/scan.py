@@ -13,7 +13,7 @@ from collections.abc import (
 )
 from contextlib import aclosing
 from itertools import groupby
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.offsets import list_offsets
@@ -27,17 +27,16 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.records import Record
 
-T = TypeVar("T")
 
-Ranges: TypeAlias = "Mapping[int, range]"
+type Ranges = Mapping[int, range]
 """Offsets by partition."""
-OnProgress: TypeAlias = "Callable[[int, int], object]"
+type OnProgress = Callable[[int, int], object]
 """Gets the number of offsets that were read, and of all that are to be read."""
 NEAR: Final = 256
 """Reading so many offsets costs about as much as another fetch."""
 
 
-class ScanChunk(NamedTuple, Generic[T]):
+class ScanChunk[T](NamedTuple):
     """The batches with these offsets of a partition. They may have others at both ends."""
 
     partition: int
@@ -45,7 +44,7 @@ class ScanChunk(NamedTuple, Generic[T]):
     batches: list[T]
 
 
-async def scan(
+async def scan[T](
     cluster: ClusterClient,
     info: TopicInfo,
     ranges: Ranges,
@@ -83,7 +82,7 @@ def by_generation(info: TopicInfo, ranges: Ranges) -> Iterator[Ranges]:
     yield ranges
 
 
-async def _scan(
+async def _scan[T](
     cluster: ClusterClient,
     info: TopicInfo,
     ranges: Ranges,

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import groupby
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.quantities import parse_duration
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.read.scan import OnProgress, Ranges
     from aegis_cluster.wire.records import Record
 
-Since: TypeAlias = "StartAt | Span"
+type Since = StartAt | Span
 """A position, a time, or how long ago."""
 
 _AGE: Final = attrgetter("timestamp", "partition", "offset")

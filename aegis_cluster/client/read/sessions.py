@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from aegis_cluster.client.connection.cluster import CONNECT_S
 from aegis_cluster.client.connection.link import reply_to
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.records import Fetched, FetchItem
     from aegis_cluster.wire.protocol import Isolation, WireBuffer
 
-T = TypeVar("T")
 T_contra = TypeVar("T_contra", contravariant=True)
 
 _NEVER: Final = 2**63
@@ -55,7 +54,7 @@ class SessionReader(Protocol[T_contra]):
         """A request has ended, and its answers were given."""
 
 
-class FetchSessions(Generic[T]):
+class FetchSessions[T]:
     """All sessions of one reader; a shard may have several, because each is limited.
 
     answer_s: a request has failed if no byte arrives for this time after its wait.
@@ -118,7 +117,7 @@ class FetchSessions(Generic[T]):
         return sessions[-1]
 
 
-class FetchSession(Generic[T]):
+class FetchSession[T]:
     """One session with one shard.
 
     size: its partitions, also those that are not wanted now.

@@ -11,10 +11,8 @@ The rule it protects: the order depends only on the stamps, never on arrival.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
-Input = TypeVar("Input")
-Item = TypeVar("Item")
 Item_co = TypeVar("Item_co", covariant=True)
 
 
@@ -30,7 +28,7 @@ class HeldRecords(Protocol[Item_co]):
     def take_until(self, stamp: int, /) -> Iterable[Item_co]: ...
 
 
-class TimestampMerge(Generic[Input, Item]):
+class TimestampMerge[Input, Item]:
     """Merges inputs by stamp.
 
     stamps: for each input, the lowest stamp that it may still deliver.
@@ -66,7 +64,7 @@ class End(NamedTuple):
     stamp: int
 
 
-class SourceEnds(Generic[Input]):
+class SourceEnds[Input]:
     """The ends that the inputs of a merge have to reach."""
 
     def __init__(self) -> None:

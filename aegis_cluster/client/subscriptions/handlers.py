@@ -7,7 +7,6 @@ ending. Python cannot kill a thread, so these are daemons, and an interruption i
 from __future__ import annotations
 
 import asyncio
-import inspect
 import queue
 import threading
 import traceback
@@ -18,6 +17,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, TypeVar
 
+from aegis_cluster.basics import signatures
 from aegis_cluster.client.user_functions import is_generator
 from aegis_cluster.errors import Misuse
 from aegis_cluster.host import greenlets, python_internals, system
@@ -38,7 +38,7 @@ def check_handler(
     if is_generator(handler):
         raise Misuse(f"The {what} is a generator, so calling it does nothing; {hint}.")
     try:
-        inspect.signature(handler, follow_wrapped=False).bind(None)
+        signatures.signature(handler, follow_wrapped=False).bind(None)
     except TypeError as error:
         raise Misuse(f"The {what} cannot be called with a message ({error}); {hint}.") from None
     except ValueError:  # some functions of C have no signature

@@ -14,7 +14,7 @@ from contextlib import (
     AsyncExitStack,
     ExitStack,
 )
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from aegis_cluster.client.subscriptions.handlers import check_handler
 from aegis_cluster.client.user_functions import (
@@ -27,14 +27,13 @@ from aegis_cluster.client.user_functions import (
 )
 from aegis_cluster.errors import Misuse
 
-Hook: TypeAlias = "Callable[[Any], AbstractContextManager[Any] | AbstractAsyncContextManager[Any]]"
-HookT = TypeVar("HookT", bound="Hook")
+type Hook = Callable[[Any], AbstractContextManager[Any] | AbstractAsyncContextManager[Any]]
 
 HOOKS: Final[dict[Hook, None]] = {}
 """The hooks of this process, outermost first."""
 
 
-def add_job_hook(hook: HookT) -> HookT:
+def add_job_hook[HookT: "Hook"](hook: HookT) -> HookT:
     """Run every job of this process within `with hook(message):`. Also works as a decorator.
 
     The hook runs in the handler's thread or task and within its time limit, and sees its exception.

@@ -82,7 +82,7 @@ async def _log_starts(calls: SubscriptionCalls, deadline: float) -> dict[int, in
     """Return the first offset of each partition, if the user may see the topic."""
     try:
         offsets = await list_offsets(calls.cluster, calls.topic, deadline)
-    except (Forbidden, TopicNotFound):
+    except Forbidden, TopicNotFound:
         return {}  # a replay needs only a permission on the queue
     return {partition: bounds.log_start for partition, bounds in offsets.items()}
 

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequen
 from contextlib import aclosing, closing
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeAlias, Unpack
+from typing import TYPE_CHECKING, Any, Generic, Self, Unpack
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.failure import FirstError, raise_unreported
@@ -115,7 +115,7 @@ __all__ = [
 
 log = logging.getLogger(__name__)
 
-Several: TypeAlias = "LeasedMessage | Iterable[LeasedMessage]"
+type Several = LeasedMessage | Iterable[LeasedMessage]
 
 
 def _check_dead_letter(topic: str, config: PersistentConfig | None) -> None:

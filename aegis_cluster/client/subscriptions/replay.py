@@ -427,7 +427,7 @@ class DeadLetters:
             return None
         try:
             number, offset, deliveries = (int(texts[name]) for name in _NUMBERS)
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return None
         readable = record._replace(
             headers=without_wrong_headers(record.value, list(record.headers))

@@ -241,7 +241,7 @@ class Runner:
         try:
             if stuck := self._stuck_locks():
                 await self._consumer.abandon(stuck)
-            if self._held:  # in a cancelled task, Python 3.11.2's `timeout` raises no TimeoutError
+            if self._held:
                 async with background_tasks(self._until_idle()) as idle:
                     await asyncio.wait(idle, timeout=GRACE_S)
         finally:

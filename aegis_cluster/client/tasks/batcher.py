@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.errors import AegisError
 from aegis_cluster.limits import MIB, TASKS_AT_ONCE_MAX
@@ -13,8 +13,6 @@ from aegis_cluster.limits import MIB, TASKS_AT_ONCE_MAX
 if TYPE_CHECKING:
     from aegis_cluster.basics.concurrency.tasks import Tasks
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 BATCH_BYTES: Final = MIB // 2
 """A larger call is sent alone."""
@@ -22,14 +20,14 @@ LATE_S: Final = 0.1
 """A call may exceed its deadline by this time, because the error of its own request says more."""
 
 
-class _BatchedCall(NamedTuple, Generic[Item, Result]):
+class _BatchedCall[Item, Result](NamedTuple):
     item: Item
     size: int
     deadline: float
     future: asyncio.Future[Result]
 
 
-class Batcher(Generic[Item, Result]):
+class Batcher[Item, Result]:
     """One request at a time for any number of callers.
 
     send: returns a result for each item, by the deadline.
@@ -93,7 +91,7 @@ class Batcher(Generic[Item, Result]):
         return calls
 
 
-def _fail(calls: Sequence[_BatchedCall[Item, Result]], error: AegisError) -> None:
+def _fail[Item, Result](calls: Sequence[_BatchedCall[Item, Result]], error: AegisError) -> None:
     for call in calls:
         if not call.future.done():
             call.future.set_exception(error)

@@ -203,7 +203,7 @@ async def send_named(
     row = _with(row, (TASK_HEADER, header.encode()))
     try:
         stored, is_new = await _store(session, topic, row, header, naming, deadline)
-    except (TopicNotFound, KeyRequired, MessageTooLarge):  # it may be new, or have been altered
+    except TopicNotFound, KeyRequired, MessageTooLarge:  # it may be new, or have been altered
         await session.cluster.refresh([topic], deadline)
         stored, is_new = await _store(session, topic, row, header, naming, deadline)
     if naming.name is not None and (job := CURRENT_JOB.get()) and job.message.task is not None:

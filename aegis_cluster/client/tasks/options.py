@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final, Literal, TypeAlias, TypedDict
+from typing import Final, Literal, TypedDict
 
 from aegis_cluster.basics.options import (
     OptionKind,
@@ -21,7 +21,7 @@ from aegis_cluster.client.message import to_ms
 from aegis_cluster.limits import MESSAGE_DELAY_MS_MAX, NACK_DELAY_MS_MAX
 from aegis_cluster.wire.task_header import DELIVERIES_MAX, PRIORITIES, ExecutionOptions, TaskHeader
 
-Priority: TypeAlias = Literal["high", "normal", "low"]
+type Priority = Literal["high", "normal", "low"]
 
 _SPAN: Final = duration(1, MESSAGE_DELAY_MS_MAX)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, cast
 
 from aegis_cluster.client.message import from_ms, from_record, now_ms
 from aegis_cluster.client.read.offsets import list_offsets
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.tasks import Position
     from aegis_cluster.wire.task_records import Outcome, Submission
 
-TaskState: TypeAlias = Literal[
+type TaskState = Literal[
     "delayed", "waiting", "running", "retrying", "succeeded", "failed", "cancelled", "expired",
     "unknown",
 ]  # fmt: skip

@@ -291,7 +291,7 @@ class Task:
             if calls is None or key is None:
                 try:
                     calls, lookup = await self._look_up_task(session.deadline(None))
-                except (RequestTimeout, OutcomeUnknown):  # the wait continues through an outage
+                except RequestTimeout, OutcomeUnknown:  # the wait continues through an outage
                     continue
                 if calls is None or lookup.view.state in FINAL_STATES:
                     return lookup
@@ -308,7 +308,7 @@ class Task:
                 else:  # at its expiry, or now and then if it was running at that time
                     async with asyncio.timeout(left_s if left_s > 0 else SEARCH_S):
                         view = await calls.watcher.wait(key)
-            except (TimeoutError, TopicNotFound):
+            except TimeoutError, TopicNotFound:
                 calls = None
                 continue
             if view.state == State.PLACED:

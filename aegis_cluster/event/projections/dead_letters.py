@@ -91,5 +91,5 @@ async def publish(store: EventStore, topic: str, projection: str, failed: list[F
             await store.engine.publish_many(
                 topic, [Message(event.stream, data[0] if data else None, headers)]
             )
-        except (MessageTooLarge, UnsupportedPayload):
+        except MessageTooLarge, UnsupportedPayload:
             await store.engine.publish_many(topic, [Message(event.stream, None, headers)])

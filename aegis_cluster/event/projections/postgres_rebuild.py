@@ -16,7 +16,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Final, TypeAlias
+from typing import Final
 
 from aegis_cluster.databases.catalog import (
     RELATIONS,
@@ -32,7 +32,7 @@ from aegis_cluster.databases.catalog import (
 from aegis_cluster.databases.errors import error_line, is_driver_error, is_unavailable, sqlstate_of
 from aegis_cluster.event.projections.refill import refill
 
-Layout: TypeAlias = dict[Key, str]
+type Layout = dict[Key, str]
 """The digest of each part."""
 _IMPLICIT: Final = ""
 _UNKNOWN: Final = "?"
@@ -354,7 +354,7 @@ def rolled_back(execute: Execute) -> Iterator[None]:
     try:
         with as_lost():
             yield
-    except (CannotPreserve, NotImplementedError):
+    except CannotPreserve, NotImplementedError:
         execute("ROLLBACK TO aegis_trial; RELEASE aegis_trial")
         raise
     execute("ROLLBACK TO aegis_trial; RELEASE aegis_trial")

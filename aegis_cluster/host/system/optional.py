@@ -32,7 +32,7 @@ def c_function(name: str) -> Any:
         import ctypes
 
         return getattr(ctypes.CDLL(None), name, None)
-    except (ImportError, OSError, TypeError):
+    except ImportError, OSError, TypeError:
         return None
 
 

@@ -179,7 +179,7 @@ def raise_in_thread(thread: int, kind: type[BaseException]) -> None:
         import ctypes
 
         ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(kind))
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return
 
 

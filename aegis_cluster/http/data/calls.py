@@ -10,7 +10,7 @@ import asyncio
 from codecs import BOM_UTF8
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from starlette.responses import Response
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.wire.descriptions import TopicInfo
 
-T = TypeVar("T")
 
 UNKNOWN: Final = 504
 STATUSES: Final[dict[type[Exception], int]] = {
@@ -178,7 +177,7 @@ def _values(body: bytes, shape: Any, or_any: bool) -> Any:
     return values[0] if len(values) == 1 else values
 
 
-def converted(items: list[Any], convert: Callable[[Any], T]) -> list[T]:
+def converted[T](items: list[Any], convert: Callable[[Any], T]) -> list[T]:
     """The items, converted.
 
     convert: raises `ValueError` with a text that continues "Item N of the body:".

@@ -10,7 +10,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import aclosing, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from starlette.responses import Response
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from aegis_cluster.http.data.shapes import Problem
     from aegis_cluster.wire.descriptions import TopicInfo
 
-Items: TypeAlias = "AsyncGenerator[tuple[str, Any]]"
+type Items = AsyncGenerator[tuple[str, Any]]
 """Items, each with the id after it. The item None means that no more is at hand; it comes first,
 and then at least every `RECHECK_INTERVAL_S`."""
 

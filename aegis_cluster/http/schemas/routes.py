@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from starlette.responses import Response
 
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from aegis_cluster.schemas.registry import Registry
 
 T = TypeVar("T")
-Methods: TypeAlias = "Mapping[str, tuple[RouteRequirement, Callable[[Request], Awaitable[Any]]]]"
+type Methods = Mapping[str, tuple[RouteRequirement, Callable[[Request], Awaitable[Any]]]]
 """The permissions that each method of a route needs, and its handler."""
 
 MEDIA_TYPE: Final = "application/vnd.schemaregistry.v1+json"
@@ -473,7 +473,7 @@ async def _posted(request: Request) -> SubmittedSchema:
             None if value.get(key) in (None, 0, -1) else int(value[key])
             for key in ("id", "version")
         )
-    except (KeyError, TypeError, ValueError, OverflowError):
+    except KeyError, TypeError, ValueError, OverflowError:
         raise RegistryError(
             42201, "A reference has a name, a subject and a version; id and version are numbers."
         ) from None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.schemas import decisions
 from aegis_cluster.schemas.model import RegistryError
@@ -21,8 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.schemas.model import Schema, Version
     from aegis_cluster.schemas.registry import Registry
 
-T = TypeVar("T")
-Examine: TypeAlias = "Callable[[Registry, RunSchemaJobs, str, SubmittedSchema], T]"
+type Examine[T] = Callable[[Registry, RunSchemaJobs, str, SubmittedSchema], T]
 
 QUOTING: Final = (409, 42201)
 """The errors whose messages may quote other schemas."""
@@ -69,7 +68,7 @@ class Visibility:
         `Forbidden`."""
         self._require_unnamed(reference.subject for reference in schema.references)
 
-    def checking_references(self, examine: Examine[T]) -> Examine[T]:
+    def checking_references[T](self, examine: Examine[T]) -> Examine[T]:
         """A function of `decisions` about a client's schema, which raises `Forbidden` unless the
         user may read all that this refers to."""
 

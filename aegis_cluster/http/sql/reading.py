@@ -77,7 +77,7 @@ class QueryReader:
             return None
         try:
             info = await self._call.topic(name)
-        except (TopicNotFound, InvalidTopic):
+        except TopicNotFound, InvalidTopic:
             return None
         visit.require(Permission(Operation.READ, Kind.TOPIC, name))
         return self._topics.setdefault(name, info)

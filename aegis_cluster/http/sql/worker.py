@@ -128,7 +128,7 @@ class _File(io.BytesIO):
 
 
 def _as_json(result: Any, types: list[str]) -> QueryResult:
-    columns = list(map(Column, results.names_of(result), types))
+    columns = list(map(Column, results.names_of(result), types, strict=False))
     rows: list[Any] = []
     size = 0
     for row in map(json.encode, results.rows_of(result)):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.http.access import AccessControl, request_access
 from aegis_cluster.http.data.shapes import ITEMS_MAX
@@ -13,7 +13,6 @@ from aegis_cluster.security.acl.model import CLUSTER_NAME, Kind, Operation, Perm
 if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import HttpCall
 
-T = TypeVar("T")
 
 PAGE: Final = 50
 
@@ -50,6 +49,6 @@ def count(call: HttpCall, name: str = "limit", default: int = PAGE) -> int:
     return number or default
 
 
-def page(call: HttpCall, rows: Sequence[T]) -> list[T]:
+def page[T](call: HttpCall, rows: Sequence[T]) -> list[T]:
     skip = call.number("skip") or 0
     return list(rows[skip : skip + count(call)])

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from aegis_cluster.client.read.search import Search, Searcher
 from aegis_cluster.errors import Forbidden, Misuse
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from aegis_cluster.http.data.calls import HttpCall
     from aegis_cluster.http.ui.contents import Codec
 
-Encode: TypeAlias = "Callable[[Any], Any]"
+type Encode = Callable[[Any], Any]
 """Makes a key or payload of a JSON value. Raises `Misuse`, `Forbidden`."""
 
 NEWEST: Final = 8
@@ -95,6 +95,6 @@ def _head(data: bytes) -> bytes:
     cursor = ByteCursor(data[PREFIX_BYTES:])
     try:
         path = [cursor.count() for _ in range(cursor.count())]
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return b""
     return b"" if path in ([], [0]) else data[: PREFIX_BYTES + cursor.at]

@@ -321,7 +321,7 @@ class Backend(KeyValueStoreBackend):
         return values
 
 
-def _arrivals(
+def _arrivals[T](
     inbox: queue.Queue[T | None],
     watching: Future[None],
     timeout: float | None,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cache, lru_cache
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.host import greenlets
 from aegis_cluster.sync.engine import portal_and_engine
@@ -16,13 +16,12 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.integrations.celery.address import Address
 
-T = TypeVar("T")
 
 _engine_for: Final = cache(LazyEngine)
 _making: Final = greenlets.ProcessLock()
 
 
-def open_engine(address: Address, kind: Callable[[StreamingEngine, str], T]) -> tuple[Portal, T]:
+def open_engine[T](address: Address, kind: Callable[[StreamingEngine, str], T]) -> tuple[Portal, T]:
     """Return this process's engine, and its only `kind(engine, prefix)`."""
     portal, engine = portal_and_engine(
         _engine_for(address.bootstrap, request_timeout=address.request_timeout)

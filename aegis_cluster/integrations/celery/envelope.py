@@ -73,7 +73,7 @@ class Envelope(NamedTuple):
     def priority_number(self) -> int:
         try:
             return int(self.properties.get("priority") or 0)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return 0
 
     def priority(self, highest: int | None) -> Priority:
@@ -92,6 +92,6 @@ class Envelope(NamedTuple):
         """Like a worker, it takes a time without a zone for UTC. A worker reports a wrong one."""
         try:
             eta = datetime.fromisoformat(self.headers.get("eta") or "")
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return None
         return eta if eta.tzinfo else eta.replace(tzinfo=UTC)

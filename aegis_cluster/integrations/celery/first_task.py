@@ -78,7 +78,7 @@ class FirstTask:
         topic = self._address.topic_of(queue)
         try:
             self._run(lambda cluster, end: _publish(cluster, topic, envelope, end), timeout)
-        except (RequestTimeout, Unavailable):
+        except RequestTimeout, Unavailable:
             raise
         except Refused:  # the engine repairs it, or says more
             return False

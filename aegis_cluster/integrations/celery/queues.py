@@ -200,7 +200,7 @@ class TopicQueue:
         try:
             described = await self.subscription().describe()
             return max(0, sum(described.lag.values()) - described.held)
-        except (SubscriptionNotFound, TopicNotFound):
+        except SubscriptionNotFound, TopicNotFound:
             pass
         with suppress(TopicNotFound):
             ends = (await self._engine.offsets(self.topic)).values()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from celery import current_task
 
@@ -17,7 +17,6 @@ from aegis_cluster.errors import OutcomeUnknown
 if TYPE_CHECKING:
     from aegis_cluster.client.portal import Portal
 
-T = TypeVar("T")
 
 OUTAGE_TIMEOUT_S: Final = 600.0
 
@@ -28,7 +27,7 @@ def is_in_task() -> bool:
     return task is not None and not task.request.is_eager
 
 
-def run(portal: Portal, attempt: Callable[[], Awaitable[T]], *, retry: bool) -> T:
+def run[T](portal: Portal, attempt: Callable[[], Awaitable[T]], *, retry: bool) -> T:
     """Make an attempt on the Aegis client's event loop, which the portal runs in another thread.
 
     retry: repeat it through an outage. Raises `OutcomeUnknown` if that lasts too long.
@@ -39,7 +38,7 @@ def run(portal: Portal, attempt: Callable[[], Awaitable[T]], *, retry: bool) -> 
     return done
 
 
-async def _with_retries(attempt: Callable[[], Awaitable[T]]) -> T:
+async def _with_retries[T](attempt: Callable[[], Awaitable[T]]) -> T:
     try:
         async with asyncio.timeout(OUTAGE_TIMEOUT_S):
             return await retry_transient(attempt)

@@ -1,4 +1,4 @@
-"""A Django app with the command `aegis_worker`, and a backend for Django 6's `django.tasks`.
+"""A Django app with the command `aegis_worker`, and a backend for `django.tasks`.
 
     TASKS = {"default": {"BACKEND": "aegis_cluster.integrations.django.TaskBackend"}}
 

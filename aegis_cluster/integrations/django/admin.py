@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
-import django
 from django.apps import apps
 from django.apps.registry import Apps
 from django.contrib import admin
@@ -146,6 +145,6 @@ def _create_permission(using: str = DEFAULT_DB_ALIAS, **signal: Any) -> None:
         )
 
 
-if django.VERSION >= (6,) and _backends():
+if _backends():
     admin.site.register(Task, TaskAdmin)
     post_migrate.connect(_create_permission, sender=apps.get_app_config("auth"))

@@ -103,7 +103,7 @@ class Executor:
             final_errors = options_of(result.task).give_up_on
             task_started.send(type(self._backend), task_result=result)
             value = call(result)
-        except (Interrupted, Postpone):  # the attempt may be given back without being counted
+        except Interrupted, Postpone:  # the attempt may be given back without being counted
             raise
         except BaseException as error:
             if not is_late() and class_of(error) not in UNREPORTED:

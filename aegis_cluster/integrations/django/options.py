@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
+from aegis_cluster.basics import signatures
 from aegis_cluster.basics.options import invalid_option
 from aegis_cluster.client.tasks.options import TaskConfig
 
@@ -37,7 +37,7 @@ class OwnOptions(NamedTuple):
             key = self.key(*args, **kwargs)
         else:
             context = [None] if task.takes_context else []
-            call = inspect.signature(task.func).bind(*context, *args, **kwargs)
+            call = signatures.signature(task.func).bind(*context, *args, **kwargs)
             call.apply_defaults()
             key = call.arguments[self.key]
         return None if key is None else str(key)
@@ -82,7 +82,7 @@ def task_options(
 
     def decorate(task: T) -> T:
         function: Any = getattr(task, "func", task)
-        if isinstance(key, str) and key not in inspect.signature(function).parameters:
+        if isinstance(key, str) and key not in signatures.signature(function).parameters:
             raise invalid_option("key", key, KEY_ALLOWED)
         setattr(function, _ATTRIBUTE, OwnOptions(terms, kinds, unique, key))
         return task

@@ -7,7 +7,7 @@ Bytes that make no sense say nothing, and harm nothing.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import PeerViolation
 from aegis_cluster.ids import TopicPartition
@@ -24,7 +24,6 @@ from aegis_cluster.wire.protocol import ARRAY_ITEMS_MAX
 if TYPE_CHECKING:
     from aegis_cluster.wire.messages.groups import NumbersByTopic
 
-P = TypeVar("P", ConsumerProtocolAssignment, ConsumerProtocolSubscription)
 
 _VERSION_0: Final = bytes(2)
 """Subscriptions and assignments begin with their version. Later versions only add fields at the
@@ -63,7 +62,9 @@ def assignment_of(partitions: NumbersByTopic) -> bytes:
     return _VERSION_0 + codec.encode(ConsumerProtocolAssignment(rows), 0)
 
 
-def _read(kind: type[P], data: bytes, version: int = 0) -> P:
+def _read[P: (ConsumerProtocolAssignment, ConsumerProtocolSubscription)](
+    kind: type[P], data: bytes, version: int = 0
+) -> P:
     try:
         return codec.decode(kind, version, data, len(_VERSION_0))
     except PeerViolation:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import starmap
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -67,7 +67,6 @@ if TYPE_CHECKING:
     Within = tuple[int, int, int]
     """A transaction: its producer's id and epoch, and its serial."""
 
-T = TypeVar("T")
 
 ROW_BYTES: Final = 64
 """The most bytes of a position in a request, besides its texts."""
@@ -167,7 +166,7 @@ def _take_refused(access: Access, offsets: dict[TopicPartition, Offset]) -> Code
     return dict.fromkeys(refused, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
 
 
-def _by_topic(codes: Codes, topic_row: Callable[..., T], row: Callable[..., object]) -> list[T]:
+def _by_topic[T](codes: Codes, topic_row: Callable[..., T], row: Callable[..., object]) -> list[T]:
     rows: dict[str, list[object]] = {}
     for (topic, partition), code in codes.items():
         rows.setdefault(topic, []).append(row(partition, code))

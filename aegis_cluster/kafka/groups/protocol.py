@@ -7,7 +7,7 @@ phase.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, ClassVar, Final, Generic, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, Self
 
 import msgspec
 
@@ -68,10 +68,7 @@ class MemberBase(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.msgpack.decode(row.state, type=cls)
 
 
-M = TypeVar("M", bound=MemberBase)
-
-
-class GroupBase(Generic[M]):
+class GroupBase[M: MemberBase]:
     """The members of one group. A member that changes is replaced by another object.
 
     epoch: the generation, or the group epoch.

@@ -10,11 +10,9 @@ when it is read, and are left out when it is written. `codec` reads and writes t
 """
 
 from collections.abc import Sequence
-from typing import Annotated, ClassVar, Final, Generic, NamedTuple, TypeVar, get_args
+from typing import Annotated, ClassVar, Final, NamedTuple, get_args
 
 import msgspec
-
-R = TypeVar("R", bound="Response")
 
 
 class Fixed(NamedTuple):
@@ -85,7 +83,7 @@ class Response(MessagePart):
     """The answer to a request. It has the versions of its request, which sets `api`."""
 
 
-class KafkaRequest(MessagePart, Generic[R]):
+class KafkaRequest[R: "Response"](MessagePart):
     """A request that is answered with R."""
 
     def __init_subclass__(cls) -> None:

@@ -113,7 +113,7 @@ def check(
     )
     if not is_usual or records.has_reserved_headers:
         columns = codec.read_columns(header, body)
-        headers = list(map(without_wrong_headers, columns.values, columns.headers))
+        headers = list(map(without_wrong_headers, columns.values, columns.headers, strict=False))
         if not is_usual or headers != columns.headers:
             batch = packed_again(header, columns, headers)
             header = batch_header(batch)

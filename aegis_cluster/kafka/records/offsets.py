@@ -168,7 +168,7 @@ def _records_of(batch: memoryview, first: int) -> Iterable[Timed]:
     except CorruptRecord:
         header = batch_header(batch)
         return [Timed(header.max_timestamp, max(first, header.base_offset))]
-    return map(Timed, records.timestamps, records.offsets)
+    return map(Timed, records.timestamps, records.offsets, strict=False)
 
 
 def _raised(outcome: Any) -> Any:

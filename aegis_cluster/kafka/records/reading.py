@@ -25,7 +25,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from aegis_cluster.kafka.security.access import Access
     from aegis_cluster.wire.protocol import WireBuffer
 
-Topic: TypeAlias = str | bytes
+type Topic = str | bytes
 """A topic's name, or its id."""
 
 READ_COMMITTED: Final = 1

@@ -88,7 +88,7 @@ class RepeatedFetch:
             return None
         try:
             changed = self._changed_rows(body)
-        except (LookupError, struct.error, UnicodeDecodeError, PeerViolation):
+        except LookupError, struct.error, UnicodeDecodeError, PeerViolation:
             return None
         return None if changed is None else (replace(self._request), changed)
 

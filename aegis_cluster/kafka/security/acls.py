@@ -77,7 +77,7 @@ class Filter(NamedTuple):
         return all(value in (None, had) for value, had in zip(wanted, rule, strict=False))
 
 
-def _value(values: Mapping[int, T], number: int, what: str) -> T:
+def _value[T](values: Mapping[int, T], number: int, what: str) -> T:
     if number not in values:
         raise Refusal(ErrorCode.INVALID_REQUEST, f"An ACL cannot have the {what} {number}.")
     return values[number]

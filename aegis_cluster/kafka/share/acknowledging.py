@@ -79,7 +79,7 @@ async def acknowledge(
         try:
             if holder is not None:
                 failed = await _settle(session, holder, rows)
-        except (SubscriptionNotFound, TopicNotFound):
+        except SubscriptionNotFound, TopicNotFound:
             del session.holders[topic]
         except AegisError:
             code = ErrorCode.REQUEST_TIMED_OUT

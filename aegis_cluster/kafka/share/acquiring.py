@@ -151,7 +151,7 @@ class RecordAcquirer:
             try:
                 runs = await holder.poll(named, want, whole=self._is_whole)
                 await self._load(topic, holder, runs)
-            except (SubscriptionNotFound, TopicNotFound):  # it was reset, or deleted
+            except SubscriptionNotFound, TopicNotFound:  # it was reset, or deleted
                 del self._session.holders[topic]
                 made_progress = True
             except ConfigError as error:

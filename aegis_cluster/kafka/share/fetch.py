@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import limits
 from aegis_cluster.errors import AegisError
@@ -35,8 +35,6 @@ from aegis_cluster.security.acl.model import Kind
 if TYPE_CHECKING:
     from aegis_cluster.kafka.gateway import Caller, Gateway, Handlers
     from aegis_cluster.kafka.share.sessions import Partition, ShareSession
-
-T = TypeVar("T")
 
 
 async def share_fetch(
@@ -167,7 +165,7 @@ def _fetched(
     return rows
 
 
-def _by_topic(rows: Mapping[Partition, T]) -> dict[bytes, list[T]]:
+def _by_topic[T](rows: Mapping[Partition, T]) -> dict[bytes, list[T]]:
     topics: dict[bytes, list[T]] = {}
     for (topic, _), row in rows.items():
         topics.setdefault(topic, []).append(row)

@@ -186,7 +186,7 @@ async def _move(
         configs = await queues.configs_of(gateway, group)
         try:
             opened = await queues.configured(gateway, info.name, group, configs)
-        except (SubscriptionNotFound, TopicNotFound):
+        except SubscriptionNotFound, TopicNotFound:
             opened = await queues.create(gateway, info, group, configs)
         token = queues.new_token()
         if not opened.token.startswith(GATEWAY_PREFIX):

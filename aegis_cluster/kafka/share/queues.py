@@ -12,7 +12,7 @@ import contextlib
 import time
 import uuid
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection import coordinators
@@ -39,10 +39,8 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.messages.subscription_admin import SubscriptionState
     from aegis_cluster.wire.messages.subscriptions import OpenReply
 
-R = TypeVar("R", bound=Message)
 
-
-async def ask(
+async def ask[R: Message](
     gateway: Gateway, request: CoordinatorRequest[R], seconds: float = COORDINATOR_TIMEOUT_S
 ) -> R:
     cluster = gateway.cluster

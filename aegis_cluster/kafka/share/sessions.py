@@ -143,7 +143,7 @@ class ShareSession:
         await self.current_configs()
         try:
             opened = await queues.configured(gateway, info.name, group, self.configs)
-        except (SubscriptionNotFound, TopicNotFound):
+        except SubscriptionNotFound, TopicNotFound:
             if info.name not in await queues.topics_of(gateway, group):
                 raise Refusal(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "Join the group.") from None
             opened = await queues.create(gateway, info, group, self.configs)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.client.connection.leaders import ask_leader
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from aegis_cluster.wire.descriptions import TopicInfo
     from aegis_cluster.wire.messages.base import Message, Request
 
-R = TypeVar("R", bound="Message")
 
 LEADER_ANSWER_S: Final = 2.0
 DELETE_S_MAX: Final = 60.0
@@ -152,7 +151,7 @@ async def _look_up(cluster: ClusterClient, topics: Iterable[str], deadline: floa
         await cluster.refresh(sorted(names), deadline)
 
 
-async def _ask(
+async def _ask[R: "Message"](
     cluster: ClusterClient,
     partition: TopicPartition,
     request: Callable[[LogId], Request[R]],

@@ -243,7 +243,7 @@ async def _join(
     _check(name, identity)
     try:
         await transaction_calls.join(cluster, name, identity, partitions, deadline)
-    except (ProducerFenced, TransactionAborted, NoOpenTransaction):
+    except ProducerFenced, TransactionAborted, NoOpenTransaction:
         await _own_state(cluster, name, identity, deadline)  # says so if the id has expired
         raise Refusal(ErrorCode.INVALID_PRODUCER_EPOCH) from None
 

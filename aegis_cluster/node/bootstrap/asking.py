@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.errors import AegisError, ConfigError
 from aegis_cluster.wire.messages.bootstrap import AskBootstrapStatus, BootstrapStatus
@@ -17,7 +17,7 @@ ANSWER_S: Final = 3.0
 PAUSE_S: Final = 0.25
 """The time between two attempts."""
 
-Answers: TypeAlias = Mapping[str, BootstrapStatus | AegisError]
+type Answers = Mapping[str, BootstrapStatus | AegisError]
 """By control endpoint."""
 
 

@@ -27,7 +27,7 @@ def read_address_book(data: Path) -> AddressBook | None:
     path = f"{data}/{ADDRESSES_NAME}"
     try:
         return read_typed(disk, path, kind=ADDRESSES_NAME, version=_VERSION, shape=AddressBook)
-    except (AegisError, OSError):
+    except AegisError, OSError:
         return None
 
 

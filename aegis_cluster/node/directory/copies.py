@@ -171,7 +171,7 @@ def _read_home(data: Path) -> Home | None:
     path = f"{data}/{HOME_NAME}"
     try:
         return read_typed(RealDisk(), path, kind=HOME_NAME, version=HOME_VERSION, shape=Home)
-    except (AegisError, OSError):
+    except AegisError, OSError:
         return None
 
 

@@ -63,7 +63,7 @@ def read_run_file(directory: Path) -> RunFile | None:
     """Return the content of the file, or None if it is missing or malformed."""
     try:
         return msgspec.json.decode((directory / RUN_NAME).read_bytes(), type=RunFile)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None
 
 

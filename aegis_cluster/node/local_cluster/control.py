@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from aegis_cluster import limits, versions
 from aegis_cluster.basics.project import NODES_DIRECTORY
@@ -80,7 +80,7 @@ _KILL_MS: Final = 10_000
 _OTHER_PORTS: Final = "others: `aegis cluster up --base-port 8000`"
 
 
-Probe: TypeAlias = "Callable[[str, float], dict[str, Any]]"
+type Probe = Callable[[str, float], dict[str, Any]]
 """Asks one node, at an endpoint and with a timeout in seconds, for its view of the cluster, in the
 format of `aegis cluster status --json`. Raises `AegisError` if the node does not answer, or not
 yet."""
@@ -419,7 +419,7 @@ class LocalCluster:
                 while waiting:
                     self._check_serves(waiting[0], nodes)
                     self._notify(f"{waiting.pop(0).name} serves")
-            except (WrongCluster, ConfigError, UnsupportedVersion):
+            except WrongCluster, ConfigError, UnsupportedVersion:
                 raise  # waiting cannot solve these
             except AegisError as error:
                 reason = str(error)

@@ -17,7 +17,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property, partial, reduce
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.schemas import declared
 from aegis_cluster.schemas.avro.logical_types import logical_of
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from aegis_cluster.schemas.declared import DeclaredTypes
     from aegis_cluster.schemas.jobs import SchemaSource
 
-Read: TypeAlias = "Callable[[ByteCursor], Any]"
+type Read = Callable[[ByteCursor], Any]
 
 DEPTH_MAX: Final = 100
 VALUES_PER_BYTE: Final = 8

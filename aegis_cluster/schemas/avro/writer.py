@@ -140,7 +140,7 @@ def _scalar(kind: Type, value: Any) -> bytes:
     is_count = type(value) is int and kind.kind in _BITS
     try:
         return _stored(kind, value if logical is None or is_count else logical.stored(value))
-    except (TypeError, AttributeError, OverflowError, struct.error):
+    except TypeError, AttributeError, OverflowError, struct.error:
         raise ValueError(f"{value!r:.60} is no {kind.logical or kind}") from None
 
 

@@ -19,7 +19,7 @@ import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from fractions import Fraction
 from functools import cache
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from aegis_cluster.schemas.comparison import SchemaComparison, at, first_distinct
 from aegis_cluster.schemas.json.nodes import (
@@ -32,7 +32,7 @@ from aegis_cluster.schemas.json.nodes import (
 )
 from aegis_cluster.schemas.json.patterns import are_disjoint, matches
 
-Parts: TypeAlias = tuple[Node, ...]
+type Parts = tuple[Node, ...]
 
 SIZES: Final = {"string": "Length", "array": "Items", "object": "Properties"}
 LEVELS_APART: Final = 4

@@ -40,5 +40,5 @@ def _compiled(pattern: str) -> re.Pattern[str] | None:
     with warnings.catch_warnings(action="error"):
         try:
             return re.compile(pattern)
-        except (re.error, OverflowError, RecursionError, ValueError, Warning):
+        except re.error, OverflowError, RecursionError, ValueError, Warning:
             return None

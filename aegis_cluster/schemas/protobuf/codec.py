@@ -12,13 +12,12 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
-from google.protobuf.json_format import ParseDict
+from google.protobuf.json_format import MessageToDict, ParseDict
 from msgspec import json
 
 from aegis_cluster.schemas.avro.codec import ByteCursor
 from aegis_cluster.schemas.declared import ANY, DEPTH_MAX, with_limited_depth
 from aegis_cluster.schemas.protobuf.schema import ProtobufSchema
-from aegis_cluster.schemas.protobuf.to_json import as_json_values
 from aegis_cluster.wire.exact_json import decimal_of, number
 
 if TYPE_CHECKING:
@@ -62,7 +61,13 @@ class ProtobufCodec:
 
     def read(self, data: bytes, *, unwrap_unions: bool = False) -> Any:
         kind, start = self._class_of(data)
-        return as_json_values(kind.FromString(data[start:]))
+        return MessageToDict(
+            kind.FromString(data[start:]),
+            always_print_fields_with_no_presence=True,
+            preserving_proto_field_name=True,
+            descriptor_pool=kind.DESCRIPTOR.file.pool,
+            unquote_int64_if_possible=True,
+        )
 
     def json(self, data: bytes, *, unwrap_unions: bool = False) -> bytes:
         return json.encode(self.read(data))

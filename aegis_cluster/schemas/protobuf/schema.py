@@ -171,7 +171,7 @@ def _is_descriptor(text: str) -> bool:
 def _decoded(text: str) -> Any:
     try:
         file = FileDescriptorProto.FromString(b64decode(text))
-    except (ValueError, DecodeError):
+    except ValueError, DecodeError:
         raise InvalidSchema("The text is neither a .proto file nor a descriptor.") from None
     for part in _parts(file):
         for known, value in part.ListFields():

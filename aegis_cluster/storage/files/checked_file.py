@@ -19,7 +19,7 @@ import os
 import struct
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 import msgspec
@@ -32,7 +32,6 @@ from aegis_cluster.wire.crc import crc32c
 if TYPE_CHECKING:
     from aegis_cluster.storage.files.disk import Disk
 
-T = TypeVar("T")
 
 MAGIC: Final = b"AEGISCHK"
 _FORMAT: Final = versions.CHECKED_FILES.newest
@@ -131,7 +130,7 @@ def write_all_checked(disk: Disk, bodies: Mapping[str, Any], *, kind: str, versi
         disk.sync_dir(directory)
 
 
-def read_typed(disk: Disk, path: str, *, kind: str, version: int, shape: type[T]) -> T:
+def read_typed[T](disk: Disk, path: str, *, kind: str, version: int, shape: type[T]) -> T:
     """Return the body as a value of this type. Raises `CorruptLog`."""
     stored_version, body = read_checked(disk, path, kind=kind)
     if stored_version != version:

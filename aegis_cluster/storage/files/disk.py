@@ -19,13 +19,13 @@ import shutil
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 from weakref import WeakSet
 
 from aegis_cluster.errors import NotReady
 from aegis_cluster.host import owners, system
 
-Buffer: TypeAlias = bytes | bytearray | memoryview
+type Buffer = bytes | bytearray | memoryview
 
 _BUFFERS_PER_CALL: Final = 1_024
 """The value of IOV_MAX on Linux and macOS."""
@@ -256,7 +256,7 @@ class RealLock:
     def holds(self) -> bool:
         try:
             return os.path.samestat(os.fstat(self._descriptor), os.stat(self._path))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         except OSError:
             return True  # the disk does not respond, but nothing was removed

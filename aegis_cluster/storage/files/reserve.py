@@ -126,7 +126,7 @@ class SpaceReserve:
             self.grow(chunk)
 
 
-def retry_with_reserve(disk: Disk, node_dir: str, write: Callable[[], T]) -> T:
+def retry_with_reserve[T](disk: Disk, node_dir: str, write: Callable[[], T]) -> T:
     """Run a write that may be repeated, before any shard starts. On a full disk it takes what it
     needs from the shards' reserves. Raises `OSError`."""
     shards = f"{node_dir}/{SHARDS_DIR}"

@@ -397,7 +397,7 @@ class PartitionLog:
         while reached < last and left > 0:
             try:
                 chunk = self.read(LogIndex(reached + 1), last, left)
-            except (Corruption, OffsetOutOfRange):
+            except Corruption, OffsetOutOfRange:
                 break
             left -= len(chunk.data)
             if left < 0:

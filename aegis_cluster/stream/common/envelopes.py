@@ -96,8 +96,10 @@ class Changes(MessageBatch[Any]):
         stored = batch.columns
         try:
             values = cls._decoded(stored)
-        except (ValueError, RecursionError):
-            values = [*map(partial(_envelope, cls._decoder), stored.values, stored.headers)]
+        except ValueError, RecursionError:
+            values = [
+                *map(partial(_envelope, cls._decoder), stored.values, stored.headers, strict=False)
+            ]
         return cls(
             batch.topic,
             batch.partition,

@@ -25,7 +25,7 @@ def are_comparable(first: Any, other: Any) -> bool:
     """Whether canonical keys of the types of these two can be equal."""
     kinds = {type(first), type(other)}
     if kinds == {tuple}:
-        return len(first) == len(other) and all(map(are_comparable, first, other))
+        return len(first) == len(other) and all(map(are_comparable, first, other, strict=False))
     if first is None or other is None:
         return True
     return len(kinds) == 1 or (kinds <= _NUMBERS and kinds != FRACTIONS)
@@ -35,7 +35,7 @@ def is_mistyped(key: Any, other: Any) -> bool:
     """Whether only their types may keep two keys apart. A text such as "n/a" among numbers is not
     meant to match."""
     if type(key) is tuple and type(other) is tuple and len(key) == len(other):
-        return any(map(is_mistyped, key, other))
+        return any(map(is_mistyped, key, other, strict=False))
     if type(key) is str and type(other) in _NUMBERS:
         return _NUMBER.fullmatch(key) is not None
     if type(other) is str and type(key) in _NUMBERS:

@@ -87,7 +87,7 @@ def _would_begin_again(module: dict[str, Any]) -> bool:
         return False
     try:
         program = ast.parse(Path(module["__file__"]).read_bytes())
-    except (KeyError, OSError, SyntaxError, ValueError):
+    except KeyError, OSError, SyntaxError, ValueError:
         return False
     conditions = [ast.unparse(node) for node in ast.walk(program) if isinstance(node, ast.Compare)]
     return not any("__name__" in test or "current_process" in test for test in conditions)

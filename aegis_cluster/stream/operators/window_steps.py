@@ -339,7 +339,7 @@ class AlignedStep(WindowingStep):
         if len(batch) * len(self._panes[pane]) > STREAM_BATCH_TERMS_MAX:
             return False
         for entries in [list(map(window.__getitem__, names)) for window in self._panes[pane]]:
-            deque(map(list.append, entries, terms), maxlen=0)
+            deque(map(list.append, entries, terms, strict=False), maxlen=0)
         self._mark = max(self._mark, mark)
         return True
 

@@ -292,7 +292,7 @@ class CommitCycle:
         marks = batch.marks
         if sent.own_marks and gets_own_marks(topology, sent.node):
             earlier = (sent.own_marks.get(origin, NO_TIME) for origin in batch.origins)
-            marks = [*map(max, marks, earlier)]
+            marks = [*map(max, marks, earlier, strict=False)]
         if max(marks) - min(batch.times) <= tolerance:
             return {}
         rows = enumerate(zip(marks, batch.times, strict=True))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, TypeAlias
+from typing import Any
 
 from aegis_cluster.client.read.message_batch import UNDECODED
 from aegis_cluster.stream.common.bytecode import keys_looked_up
@@ -15,7 +15,7 @@ from aegis_cluster.stream.topology import Node, NodeOutput, Topology
 from aegis_cluster.stream.windows import Hopping, Tumbling
 from aegis_cluster.wire.json_batches import DictKeys, joined_fields
 
-NeededFields: TypeAlias = "frozenset[str] | None"
+type NeededFields = frozenset[str] | None
 """None: the whole value."""
 
 

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aegis_cluster.basics import arguments
 from aegis_cluster.client.message import Message
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
     from aegis_cluster.stream.runtime.task import Task
 
-Source = TypeVar("Source")
 
 SHARE_S: Final = 1.0
 IDLE_S: Final = 5.0
@@ -134,7 +133,9 @@ class WatermarkExchange:
             self._heard[TopicPartition(topic, partition)] = now, PartitionTime(mark, is_idle)
 
 
-def followed(watermarks: Mapping[Source, int], idle: Collection[Source]) -> dict[Source, int]:
+def followed[Source](
+    watermarks: Mapping[Source, int], idle: Collection[Source]
+) -> dict[Source, int]:
     """Return new watermarks for idle partitions, so that a partition without records does not hold
     event time back.
 

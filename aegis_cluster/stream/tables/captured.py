@@ -194,7 +194,7 @@ class CapturedStep(QueriedStep):
         image = row or change.get("before") or {}
         in_key = _key_in(record_key)
         self.key_names = [*in_key]
-        values = [*map(image.get, in_key, in_key.values())]
+        values = [*map(image.get, in_key, in_key.values(), strict=False)]
         return canonical_key(values[0] if len(values) == 1 else values), row
 
     async def _store_waiting(self) -> None:

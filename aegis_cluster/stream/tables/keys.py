@@ -62,7 +62,7 @@ def _reader(by: By, key_names: Sequence[str], with_key: bool) -> Callable[[Any, 
     def read(key: Any, row: Any) -> Any:
         try:
             return get(row)
-        except (KeyError, TypeError, AttributeError):
+        except KeyError, TypeError, AttributeError:
             if by not in key_names:
                 raise
         return key[key_names.index(by)] if len(key_names) > 1 else key

@@ -148,6 +148,6 @@ class SeenKeysStep(Step):
 def _parsed(key: Any) -> dict[str, Any]:
     try:
         parsed = json.loads(key)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return {}
     return parsed if isinstance(parsed, dict) else {}

@@ -175,7 +175,7 @@ class TopicInput:
         ]
         self._schema = pa.schema(fields)
         types = syntax.parser().from_arrow(self._schema.empty_table()).types
-        self.columns = tuple(map(InputColumn, self._schema.names, map(str, types)))
+        self.columns = tuple(map(InputColumn, self._schema.names, map(str, types), strict=False))
 
     def arrays(self, messages: Any) -> dict[InputColumn, Any]:
         """Return its columns. Raises `Mismatch`."""

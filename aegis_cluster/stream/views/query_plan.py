@@ -171,7 +171,7 @@ class QueryPlan:
         types = self.tables.types(f"SELECT {', '.join(columns)} FROM {self._result.name}")
         spelled = {name.lower(): name for name in self.view.key}
         names = [spelled.get(name.lower(), name) for name in source.columns]
-        self.results = [*map(OutputColumn.of, names, types)]
+        self.results = [*map(OutputColumn.of, names, types, strict=False)]
         kinds = [*map(str, types)]
         for number, parse in self.view.parsers or ():
             self.results[number] = OutputColumn(names[number], "numeric", parse)
@@ -288,7 +288,9 @@ class QueryPlan:
     def changes(self) -> Iterator[Page]:
         """Yield the last delta, in the order of its keys, and with the removed rows first."""
         names = [result.name for result in self.results]
-        selected = ", ".join(map(OutputColumn.selected, self.results, self._result.columns))
+        selected = ", ".join(
+            map(OutputColumn.selected, self.results, self._result.columns, strict=False)
+        )
         query = f"SELECT w, encode({self._texts}), {selected} FROM {self._result.delta}"
         if self.previous_checksum is not None:
             key = [f"c{names.index(name)}" for name in self.view.key]
@@ -297,9 +299,13 @@ class QueryPlan:
         with explained():
             for batch in self.tables.connection.sql(query).to_arrow_reader(STREAM_PAGE_ROWS):
                 weights, values, *arrays = batch.columns
-                rows = zip(*map(OutputColumn.values, self.results, arrays), strict=True)
+                rows = zip(
+                    *map(OutputColumn.values, self.results, arrays, strict=False), strict=True
+                )
                 named = (dict(zip(names, row, strict=True)) for row in rows)
-                yield [*map(ResultRow, weights.to_pylist(), named, values.to_pylist())]
+                yield [
+                    *map(ResultRow, weights.to_pylist(), named, values.to_pylist(), strict=False)
+                ]
 
 
 def _digest(data: bytes) -> int:

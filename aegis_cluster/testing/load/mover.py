@@ -207,7 +207,7 @@ class TransactionalClient(Client):
                 while accounts.position(partition) < end.last_stable_offset:
                     for message in await accounts.poll(timeout=1):
                         self._lists[message.partition].append((message.offset, message.payload))
-        except (AegisError, TimeoutError):
+        except AegisError, TimeoutError:
             return
         there = self._lists[partition.partition]
         values = tuple(value for offset, value in there if offset < end.last_stable_offset)

@@ -22,7 +22,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
 from aegis_cluster.errors import NotReady
@@ -52,7 +52,7 @@ class _Truncate:
     size: int
 
 
-_Change: TypeAlias = _Write | _Truncate
+type _Change = _Write | _Truncate
 
 
 @dataclass(slots=True, eq=False)
@@ -73,8 +73,8 @@ class _Directory:
     changes: list[_NameChange] = field(default_factory=list)
 
 
-_Node: TypeAlias = _Inode | _Directory
-_Entry: TypeAlias = tuple[_Directory, str]
+type _Node = _Inode | _Directory
+type _Entry = tuple[_Directory, str]
 
 
 @dataclass(slots=True, eq=False)

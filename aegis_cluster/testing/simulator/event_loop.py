@@ -415,7 +415,7 @@ class SimulatedLoopThread:
         self.loop.close()
 
 
-def _settle(future: asyncio.Future[T], result: T | None, error: BaseException | None) -> None:
+def _settle[T](future: asyncio.Future[T], result: T | None, error: BaseException | None) -> None:
     if future.done():
         return  # the caller was cancelled
     if error is None:

@@ -221,7 +221,7 @@ def _outside_of_event_loop() -> Iterator[None]:
         return
     task = asyncio.current_task(loop)
     hooks = sys.get_asyncgen_hooks()
-    if task is not None:  # since Python 3.14, a thread has one current task for all its loops
+    if task is not None:  # a thread has one current task for all its loops
         python_internals.leave_task(loop, task)
     python_internals.set_running_loop(None)
     sys.set_asyncgen_hooks(None, None)

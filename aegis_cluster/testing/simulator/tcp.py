@@ -15,6 +15,7 @@ import itertools
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
 
 from aegis_cluster.testing.simulator.network import CLIENTS_FROM, RESEND_US
 from aegis_cluster.testing.simulator.scheduler import SECOND
@@ -71,6 +72,7 @@ class Server(asyncio.AbstractServer):
         self.program = program
         self.address = address
         self.factory = factory
+        self.accepted: WeakKeyDictionary[Stream, None] = WeakKeyDictionary()  # a set in order
         self._ports = ports
         self._ended = asyncio.Event()
         program.at_end[self] = self.close
@@ -85,6 +87,14 @@ class Server(asyncio.AbstractServer):
         if self.program.at_end.pop(self, None) is not None:
             self._ports.leave(self.address)
             self._ended.set()
+
+    def close_clients(self) -> None:
+        for transport in list(self.accepted):
+            transport.close()
+
+    def abort_clients(self) -> None:
+        for transport in list(self.accepted):
+            transport.abort()
 
     async def wait_closed(self) -> None:
         await self._ended.wait()
@@ -263,6 +273,7 @@ async def connect(program: Program, ports: Ports, host: str, port: int, factory:
     local_address = (program.name, next(ports.free))
     near = Stream(program, {"sockname": local_address, "peername": server.address})
     far = Stream(server.program, {"sockname": server.address, "peername": local_address})
+    server.accepted[far] = None
     near.other = far
     far.other = near
     server.program.loop.call_soon(far.open, server.factory)

@@ -4,7 +4,7 @@ A grant records the options of one `aegis acl add`, from which rules were made. 
 operation on a resource. Native clients authenticate with keys, and the others at a gateway.
 """
 
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from msgspec import Meta
 
@@ -15,13 +15,11 @@ from aegis_cluster.wire.messages.base import EmptyReply, Message, Number, Reques
 from aegis_cluster.wire.messages.records import MetadataChanged
 from aegis_cluster.wire.protocol import Api
 
-T = TypeVar("T")
-
 SomeRules = Annotated[list[Rule], Meta(max_length=RULES_AT_ONCE_MAX)]
 SomeGrants = Annotated[list[Grant], Meta(max_length=RULES_AT_ONCE_MAX)]
 
 
-def in_chunks(rows: list[T]) -> list[list[T]]:
+def in_chunks[T](rows: list[T]) -> list[list[T]]:
     return [rows[at : at + RULES_AT_ONCE_MAX] for at in range(0, len(rows), RULES_AT_ONCE_MAX)]
 
 

@@ -11,7 +11,7 @@ types state the limits, and `read` checks them.
 
 from collections.abc import Iterator, Sequence
 from functools import cache
-from typing import Annotated, Any, ClassVar, Generic, Self, TypeVar, get_args
+from typing import Annotated, Any, ClassVar, Self, TypeVar, get_args
 
 import msgspec
 from msgspec import UNSET, Meta
@@ -83,7 +83,7 @@ class PartitionItem(Message):
         return TopicPartition(self.topic, self.partition)
 
 
-class Request(Message, Generic[R]):
+class Request[R: "Message"](Message):
     """A request with a reply of type R."""
 
     api: ClassVar[Api]
@@ -139,12 +139,12 @@ class ListRequest(CoordinatorRequest[R]):
         return self.partition
 
 
-def read(kind: type[R], fields: Sequence[Any]) -> R:
+def read[R: "Message"](kind: type[R], fields: Sequence[Any]) -> R:
     """Return the message with these fields. Raises `PeerViolation`."""
     return convert(kind, fields)
 
 
-def read_result(kind: type[R], fields: Any) -> R:
+def read_result[R: "Message"](kind: type[R], fields: Any) -> R:
     """Return one successful result of a reply, which begins with 0, or raise the error in it."""
     if isinstance(fields, list) and fields and fields[0] != 0:
         raise error_from_reply(fields[0], fields[1:])

@@ -112,7 +112,7 @@ class MembersChange(Message):
         return compress(CODEC_OF_NAME[MEMBERS_COMPRESSION], encode_fields(self))
 
     @classmethod
-    def unpacked(cls, part: WireBuffer) -> "MembersChange":
+    def unpacked(cls, part: WireBuffer) -> MembersChange:
         """Decode a change. Raises `PeerViolation`."""
         try:
             data = decompress(CODEC_OF_NAME[MEMBERS_COMPRESSION], part)

@@ -56,7 +56,7 @@ class MoveRow(Message):
     left: Number
     stuck: Text = ""
 
-    def anonymous(self) -> "MoveRow":
+    def anonymous(self) -> MoveRow:
         """The move for a user who may not see its topic, and still has to wait for it."""
         stuck = self.stuck and "the reason is for users who may see the topic"
         return MoveRow(HIDDEN_TOPIC, 0, self.origin, self.target, self.size, self.left, stuck)

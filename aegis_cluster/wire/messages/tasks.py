@@ -41,7 +41,6 @@ from aegis_cluster.wire.messages.subscriptions import (
 from aegis_cluster.wire.protocol import REQUEST_CONTROL_BYTES_MAX, Api, WireBuffer
 
 R = TypeVar("R", bound=Message)
-T = TypeVar("T")
 
 TaskKey = Annotated[
     str,
@@ -135,7 +134,7 @@ class TaskRow(Message, gc=False):
     worker: str = ""
     started_ms: int = 0
 
-    def fitted_to(self, size: int) -> "TaskRow":
+    def fitted_to(self, size: int) -> TaskRow:
         """Return it without its data, if that is larger."""
         fits = len(self.data or b"") <= max(size, SMALL_BYTES)
         return self if fits else msgspec.structs.replace(self, data=None)
@@ -156,7 +155,7 @@ def in_chunks(data: bytes) -> list[bytes]:
     return [data[start : start + size] for start in range(0, len(data), size)]
 
 
-def read_part(decoder: "msgspec.msgpack.Decoder[T]", part: WireBuffer) -> T:
+def read_part[T](decoder: msgspec.msgpack.Decoder[T], part: WireBuffer) -> T:
     """Decode a raw part. Raises `PeerViolation`."""
     try:
         return decoder.decode(part)

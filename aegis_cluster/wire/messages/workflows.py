@@ -130,7 +130,7 @@ class Stamp(NamedTuple):
     number: int
 
     @classmethod
-    def of(cls, entry: Entry) -> "Stamp | None":
+    def of(cls, entry: Entry) -> Stamp | None:
         if len(entry.stamp) != _STAMP.size:
             return None
         role, *numbers = _STAMP.unpack(entry.stamp)

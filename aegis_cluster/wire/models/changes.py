@@ -37,7 +37,7 @@ def narrowings(reader: Any, writer: Any) -> list[str]:
     if isinstance(reader, dict) and isinstance(writer, dict) and MODEL_KEY in reader:
         try:
             problems += _ModelComparison(reader, writer).of(reader, writer, "#")
-        except (LookupError, TypeError, AttributeError, RecursionError):
+        except LookupError, TypeError, AttributeError, RecursionError:
             problems.append(f"A schema with {MODEL_KEY!r} cannot be compared with this one.")
     return problems
 
@@ -52,7 +52,7 @@ class _ModelComparison:
         if (id(reader), id(writer)) in self._seen:
             return
         self._seen.add((id(reader), id(writer)))
-        mine, theirs = map(_members, (reader, writer), self._roots)
+        mine, theirs = map(_members, (reader, writer), self._roots, strict=False)
         for written in theirs:
             candidates = _takers(mine, written)
             if rivals := _new_matches(candidates, written, mine, theirs):

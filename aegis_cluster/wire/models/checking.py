@@ -114,7 +114,7 @@ def _is_equal(value: Any, again: Any) -> bool:
     try:
         if value == again:
             return True
-    except (ValueError, TypeError, ArithmeticError):  # arrays of numpy, a signalling NaN
+    except ValueError, TypeError, ArithmeticError:  # arrays of numpy, a signalling NaN
         return repr(value) == repr(again)
     if type(value) is not type(again):
         return False

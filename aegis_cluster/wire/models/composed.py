@@ -7,17 +7,17 @@ taken apart here, until one of the two libraries can read each part.
 from __future__ import annotations
 
 import dataclasses
-import inspect
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum
 from itertools import repeat
-from typing import Annotated, Any, Literal, TypeAlias, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin
 
 import msgspec
 import msgspec.inspect
 from msgspec import NODEFAULT, Raw
 
+from aegis_cluster.basics import signatures
 from aegis_cluster.wire.models import with_pydantic
 from aegis_cluster.wire.models.hints import (
     LISTS,
@@ -38,7 +38,7 @@ from aegis_cluster.wire.models.kinds import is_pydantic, is_sqlmodel_table, name
 from aegis_cluster.wire.models.mismatch import Mismatch
 from aegis_cluster.wire.models.unions import HAS_NAMES, NAME_KEY, Members, literal_json, members
 
-Reader: TypeAlias = Callable[[Any], Any]
+type Reader = Callable[[Any], Any]
 """Takes JSON as bytes or `Raw`. Any exception says that it does not fit."""
 
 _VALUE = msgspec.json.Decoder(float_hook=float).decode
@@ -194,7 +194,7 @@ def _model_reader(kind: Any, reader_for: Callable[[Any], Reader]) -> Reader:
     origin = class_of(kind)
     fields = [*declared_fields(kind).values()]
     if dataclasses.is_dataclass(origin):  # raises for an `InitVar` without a default
-        inspect.signature(class_of(kind)).bind(
+        signatures.signature(class_of(kind)).bind(
             **{field.name: None for field in fields if field.is_argument}
         )
     fields.sort(key=lambda field: get_origin(field.kind) is not Literal)  # they fail soonest

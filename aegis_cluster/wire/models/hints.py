@@ -17,6 +17,7 @@ from typing import (
     NamedTuple,
     NotRequired,
     Required,
+    TypeAliasType,
     TypeVar,
     Union,
     get_args,
@@ -67,7 +68,7 @@ def is_struct(kind: Any) -> bool:
 
 def is_alias(kind: Any) -> bool:
     """Whether it is made by `type Event = …`."""
-    return type(class_of(kind)).__name__ == "TypeAliasType"
+    return isinstance(class_of(kind), TypeAliasType)
 
 
 def has_fields(kind: Any) -> bool:

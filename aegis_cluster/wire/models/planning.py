@@ -22,7 +22,7 @@ from enum import Enum, Flag
 from functools import lru_cache, partial
 from inspect import getattr_static
 from types import MemberDescriptorType, NoneType
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
 import msgspec
@@ -38,8 +38,8 @@ from aegis_cluster.wire.models.writing import encoder_of
 if TYPE_CHECKING:
     from aegis_cluster.wire.codec.source import Plan, Rule
 
-Test: TypeAlias = Callable[[Any], Any]
-Schema: TypeAlias = Mapping[str, Any]
+type Test = Callable[[Any], Any]
+type Schema = Mapping[str, Any]
 
 
 def planned_json(model: Any, *, is_bare: bool = False) -> bytes | None:

@@ -23,7 +23,7 @@ class Node:
     name: str
     seconds: float
     variant: int
-    bodies: list[list["Node"]] = field(default_factory=list)
+    bodies: list[list[Node]] = field(default_factory=list)
     is_marked: bool = False
 
 

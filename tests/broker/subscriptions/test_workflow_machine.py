@@ -41,7 +41,7 @@ ENDED = ("succeeded", "cancelled")
 @dataclass(eq=False)
 class Task:
     key: str
-    parent: "Task | None" = None
+    parent: Task | None = None
     offset: int | None = None
     state: str = "waiting"
     attempts: int = 0

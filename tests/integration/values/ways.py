@@ -51,7 +51,7 @@ class Case:
     """Values of one type, and the topic that has them."""
 
     site: Any
-    way: "WayIn"
+    way: WayIn
     kind: Record
     values: list
     topic: str

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -10,11 +11,10 @@ import pytest
 from tests.cluster_directory import ENVIRONMENT
 from tests.integrations.test_django import output_of
 from tests.integrations.test_django_project import kill_with_children
-from tests.needs import DJANGO6_PYTHON, needs_django6
 from tests.pages.fragments.running import fragment, words_of
 from tests.waiting import WAIT_MAX_S
 
-pytestmark = [needs_django6, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 
 TESTS = """
 from django.test import TransactionTestCase
@@ -37,19 +37,19 @@ def append(module, *texts):
 
 
 def test_a_project_passes_its_tests_and_runs_workers(tmp_path, engine):
-    output_of(tmp_path, DJANGO6_PYTHON, "-m", "django", "startproject", "shop", ".")
+    output_of(tmp_path, sys.executable, "-m", "django", "startproject", "shop", ".")
     append("settings", fragment("guides/django", "INSTALLED_APPS"))
     append("tasks", fragment("guides/django", "def sign_up"))
     append("tasks", fragment("guides/django", "task_options"))
     calls = fragment("guides/django", "get_result") + fragment("guides/django", ".cancel(")
     append("tests", TESTS.format(test=fragment("guides/django", "Sandbox"), calls=calls))
-    assert "Found 3 test" in output_of(tmp_path, DJANGO6_PYTHON, "manage.py", "test")
+    assert "Found 3 test" in output_of(tmp_path, sys.executable, "manage.py", "test")
 
     append("settings", fragment("guides/django", '"schedules"'))
     append("jobs", "from aegis_cluster import Worker", "jobs = Worker('jobs', 'all', lambda _: 7)")
-    output_of(tmp_path, DJANGO6_PYTHON, "manage.py", "migrate")
+    output_of(tmp_path, sys.executable, "manage.py", "migrate")
     engine.create_topic("jobs")
-    command = [DJANGO6_PYTHON, *words_of(fragment("guides/django", "shop.jobs:jobs"))[1:]]
+    command = [sys.executable, *words_of(fragment("guides/django", "shop.jobs:jobs"))[1:]]
     worker = subprocess.Popen(command, env=ENVIRONMENT | {"AEGIS_BOOTSTRAP": "./data"})
     try:
         assert engine.enqueue("jobs", 1).result(timeout=WAIT_MAX_S) == 7

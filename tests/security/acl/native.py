@@ -198,7 +198,7 @@ async def is_served(cluster, request):
         reply = await link.request(api, fields, parts, deadline=deadline)
     except Forbidden:
         return False
-    except (PeerViolation, TopicExists):
+    except PeerViolation, TopicExists:
         raise
     except AegisError:
         return True

@@ -9,15 +9,15 @@ import time
 import uuid
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.bench.figures import WrongCount
 
 if TYPE_CHECKING:
     from contextlib import ExitStack
 
-Tickets: TypeAlias = list[dict[str, Any]]
-Call: TypeAlias = Callable[[], Any]
+type Tickets = list[dict[str, Any]]
+type Call = Callable[[], Any]
 """Does the work once, and returns the number of tickets that it has written or read."""
 
 FEATURES: Final = {

@@ -1,11 +1,10 @@
 """Django accepts only a task that its workers could import."""
 
-import importlib
 from typing import Any
 
-task = importlib.import_module("django.tasks").task
+from django.tasks import task
 
 
-@task  # type: ignore[untyped-decorator]  # Django 6 is not in this environment
+@task  # type: ignore[untyped-decorator]  # Django has no types
 def answer(tickets: list[Any]) -> int:
     return len(tickets)

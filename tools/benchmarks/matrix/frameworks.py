@@ -1,4 +1,4 @@
-"""Celery and Django's tasks, on a cluster. They need different versions of Python."""
+"""Celery and Django's tasks, on a cluster."""
 
 from __future__ import annotations
 

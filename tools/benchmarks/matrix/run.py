@@ -11,7 +11,6 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import StreamingEngine
@@ -21,7 +20,8 @@ from chaos.rolling.programs import ROOT
 from tools.benchmarks.ours import nodes_in
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
+    from pathlib import Path
 
 FLOOR, EMBEDDED, COMMAND_LINE = "Floor", "Embedded", "Command line"
 INTERFACES: Final = {
@@ -37,7 +37,6 @@ INTERFACES: Final = {
     "Django": "frameworks:Django",
 }
 DIRECTORIES: Final = (FLOOR, EMBEDDED, "Shared directory")
-DJANGO_PYTHON: Final = Path(sys.prefix, "django6/bin/python")
 CASE_S: Final = 0.15
 """The time for each case, for each second of a turn."""
 
@@ -56,12 +55,8 @@ async def measure(
         variables = {"MATRIX_HTTP": str(config.http), "MATRIX_KAFKA": str(config.kafka_reached_at)}
         for number in range(rounds):
             for title, name in INTERFACES.items():
-                python = DJANGO_PYTHON if title == "Django" else Path(sys.executable)
-                if not python.exists():
-                    notify(f"{title} is left out; `./tools/install databases` installs it.")
-                    continue
                 address = place / title if title in DIRECTORIES else bootstrap_of(stage.nodes)
-                command = [python, "-m", __package__, name, address, seconds * CASE_S]
+                command = [sys.executable, "-m", __package__, name, address, seconds * CASE_S]
                 printed = await asyncio.to_thread(_run, command, place, variables)
                 turns[title].append(json.loads(printed))
                 notify(f"matrix, round {number + 1}: {title}")
@@ -69,7 +64,7 @@ async def measure(
     return dict(turns)
 
 
-def _run(command: list[object], place: Path, variables: dict[str, str]) -> str:
+def _run(command: Sequence[object], place: Path, variables: dict[str, str]) -> str:
     environment = os.environ | variables | {"PYTHONPATH": str(ROOT)}
     words = [*map(str, command)]
     done = subprocess.run(

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import chain, groupby
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -53,7 +53,6 @@ if TYPE_CHECKING:
     from aegis_cluster.ids import LogId
     from aegis_cluster.wire.messages.tasks import TaskRow
 
-K = TypeVar("K")
 
 VERSIONS_PER_MS: Final = 1_000
 """Versions follow the log's clock, so that they rise even if a table was lost."""
@@ -86,7 +85,7 @@ def in_pages(rows: list[TaskRow], size: int) -> Iterator[list[TaskRow]]:
         yield page
 
 
-def _pairs_in_pages(pairs: Iterable[tuple[K, bytes]]) -> Iterator[tuple[tuple[K, bytes], ...]]:
+def _pairs_in_pages[K](pairs: Iterable[tuple[K, bytes]]) -> Iterator[tuple[tuple[K, bytes], ...]]:
     page: list[tuple[K, bytes]] = []
     size = 0
     for pair in pairs:

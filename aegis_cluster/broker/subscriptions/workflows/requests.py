@@ -179,7 +179,7 @@ class WorkflowRequests:
                     self._check_write(exchange, request, write)
                 reply = refused.get(write.writer) or _reply(machine.record(write), machine)
                 replies.append(reply)
-            except (NotReady, PeerViolation):
+            except NotReady, PeerViolation:
                 raise
             except AegisError as error:
                 refused[write.writer] = _refusal(error)

@@ -89,7 +89,7 @@ class LegacyAttempts:
             sent = msgspec.convert(letter.payload, TaskRecord)
             sent = self._completed(sent, letter.timestamp, *(str(headers[n]) for n in names))
             deliveries = int(headers[letter_headers.DELIVERIES])
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return  # it was no task, which is why it is a dead letter
         record = self._backend.with_legacy_store(TaskStore.load, sent.id)
         if record is None or record.finished_at or record.delivery > deliveries:

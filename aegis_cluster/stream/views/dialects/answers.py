@@ -112,7 +112,7 @@ class AnswerRows:
 
     def _result(self, row: Sequence[Any], weight: int) -> ResultRow:
         values = values_of(self._columns, row)
-        texts = msgspec.json.encode([*map(text_for, values, self._kinds)])
+        texts = msgspec.json.encode([*map(text_for, values, self._kinds, strict=False)])
         named = dict(zip(self._names, values, strict=True))
         return ResultRow(weight, verbatim.with_parsed_key(named, self._key), texts)
 

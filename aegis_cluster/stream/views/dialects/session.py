@@ -130,7 +130,7 @@ class SourceSession(ABC):
         inputs = [CapturedInput(table.name, table) for table in self.catalog(tables).tables]
         try:
             return self.translate(query, inputs).unordered
-        except (Unsupported, RecursionError):
+        except Unsupported, RecursionError:
             return frozenset()
 
     @abstractmethod

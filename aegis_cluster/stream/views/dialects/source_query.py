@@ -195,7 +195,9 @@ class SourceQuery:
             if outline.varying and not view.refresh_ms:
                 raise Unsupported(outline.varying)
             paths = (".".join(map(quoted, source.path)) for source in view.sources)
-            translation = session.translate(self.text, [*map(CapturedInput, paths, tables)])
+            translation = session.translate(
+                self.text, [*map(CapturedInput, paths, tables, strict=False)]
+            )
             return _translated(view, translation, catalog.connector, tables, outline.columns)
         except Unsupported as error:
             reason = str(error)

@@ -8,7 +8,6 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import closing, suppress
 from decimal import Decimal
-from itertools import starmap
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import duckdb
@@ -69,14 +68,17 @@ class RowComparison:
         kinds = kinds_of(answer)
         for number, kind in enumerate(kinds):
             self._tolerances[number] = max(self._tolerances[number], _TOLERANCES.get(kind, 0.0))
-        texts = (map(text_for, values_of(answer.columns, row), kinds) for row in answer.rows)
+        texts = (
+            map(text_for, values_of(answer.columns, row), kinds, strict=False)
+            for row in answer.rows
+        )
         return self.normalized(map(tuple, texts))
 
     def normalized(self, rows: Iterable[Sequence[str | None]]) -> list[TextRow]:
         """Return rows in which equal values have the same text."""
         if not (columns := [*zip(*rows, strict=True)]):
             return []
-        return [*zip(*starmap(_normalized, zip(columns, self._kinds, strict=True)), strict=True)]
+        return [*zip(*map(_normalized, columns, self._kinds, strict=True), strict=True)]
 
     def difference(self, wanted: Iterable[TextRow], found: Iterable[TextRow]) -> RowDifference:
         difference = self._difference(wanted, found)
@@ -84,7 +86,7 @@ class RowComparison:
             return difference
         sides = [[*map(self._without_order, rows)] for rows in difference]
         left = self._difference(*sides)
-        return RowDifference(*map(_originals, difference, sides, left))
+        return RowDifference(*map(_originals, difference, sides, left, strict=False))
 
     def _without_order(self, row: TextRow) -> TextRow:
         return tuple(
@@ -117,7 +119,7 @@ class RowComparison:
     def _take(self, row: TextRow, candidates: list[TextRow]) -> bool:
         """Remove a row whose floats are close to this one's. The nearest ones are at the end."""
         for number in reversed(range(max(0, len(candidates) - 100), len(candidates))):
-            if all(map(_is_close, row, candidates[number], self._tolerances)):
+            if all(map(_is_close, row, candidates[number], self._tolerances, strict=False)):
                 del candidates[number]
                 return True
         return False

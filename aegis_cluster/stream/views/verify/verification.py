@@ -341,7 +341,7 @@ async def _against_source(
             query = shuffled(view.query, connector, only_ordered_lists=bool(comparison.unordered))
             answers = partial(_shuffled_rows, source, query, comparison)
             difference = await ties.beyond_ties(difference, comparison, answers)
-        except (Unsupported, SourceError):
+        except Unsupported, SourceError:
             note = "These rows may be ties. Give each ORDER BY a unique last term."
             return replace(verdict, verdict="unknown", of_view=difference, note=note)
         verdict = verdict if difference else replace(verdict, note="It has other rows among ties.")

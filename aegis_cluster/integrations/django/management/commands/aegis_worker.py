@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
-import django
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 
@@ -79,10 +78,6 @@ def _create_directory(bootstrap: str | None) -> None:
 
 
 def _bootstrap_of(alias: str) -> str | None:
-    if django.VERSION < (6,):
-        raise CommandError(
-            "django.tasks needs Django 6. Name your own workers, as in shop.jobs:jobs."
-        )
     from django.tasks import task_backends
 
     from aegis_cluster.integrations.django.backend import TaskBackend

@@ -265,7 +265,7 @@ class MySQLSession(SourceSession):
         select = translation.select(whole)
         if len(select.terms) != len(columns):
             raise Unsupported("an invisible column")
-        sql = select.sql([*map(_result, select.terms, columns)])
+        sql = select.sql([*map(_result, select.terms, columns, strict=False)])
         return Translation(sql, translation.kinds, unordered=unordered_among(select.terms))
 
     # ---- answering

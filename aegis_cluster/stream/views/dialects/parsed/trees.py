@@ -29,7 +29,7 @@ def parsed(query: str, connector: str, functions: Collection[str] = ()) -> Any:
             query = query[: name.start] + FUNCTION_PREFIX + query[name.start :]
     try:
         return sqlglot.parse_one(query, read=DIALECTS[connector])
-    except (sqlglot.errors.SqlglotError, RecursionError):
+    except sqlglot.errors.SqlglotError, RecursionError:
         raise Unsupported("syntax that sqlglot does not know") from None
 
 

@@ -331,7 +331,9 @@ class PgQuery(PgExpressions):
             for alias, (_, models) in zip(aliases, sides, strict=True)
         ]
         types = node["colTypes"][1:]  # a letter says what the list has
-        columns, models = _in_one_form([[*map(self._coerced, row, types)] for row in rows])
+        columns, models = _in_one_form(
+            [[*map(self._coerced, row, types, strict=False)] for row in rows]
+        )
         if not (node["all"] and node["op"] == 1):
             for model in models:
                 # Raises `Unsupported` for a type whose equal values may look different.

@@ -1,4 +1,4 @@
-"""The list of tasks in the admin. It runs in Django 6's environment."""
+"""The list of tasks in the admin. It runs in a process of its own."""
 
 import io
 import re

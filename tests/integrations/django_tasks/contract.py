@@ -1,4 +1,4 @@
-"""What Django expects of a task backend. It runs in Django 6's environment, with a worker in the
+"""What Django expects of a task backend. It runs in a process of its own, with a worker in the
 same process."""
 
 # ruff: noqa: PT027 - that environment has no pytest

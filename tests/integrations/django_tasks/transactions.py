@@ -1,4 +1,4 @@
-"""Tasks that commit with the database, and keys. It runs in Django 6's environment, on PostgreSQL
+"""Tasks that commit with the database, and keys. It runs in a process of its own, on PostgreSQL
 if `PGHOST` is set."""
 
 # ruff: noqa: PT027 - that environment has no pytest
