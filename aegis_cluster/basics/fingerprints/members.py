@@ -6,10 +6,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import MISSING
 from enum import Enum, auto
 from functools import cached_property
 from hashlib import blake2b
-from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
+from types import FunctionType, LazyImportType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, Final
 
 _PLAIN_BASES: Final = ("builtins", "abc", "typing")
@@ -37,6 +38,14 @@ def namespace_of(value: Any) -> Mapping[str, Any]:
     except Exception:  # noqa: BLE001 - a proxy may define it as a property
         return {}
     return namespace if type(namespace) is dict else {}
+
+
+def resolved(value: Any) -> Any:
+    """Return what a `lazy import` stands for, as its first use would; any other value itself."""
+    if type(value) is LazyImportType:
+        with suppress(Exception):  # the function reports or handles it
+            return value.resolve()
+    return value
 
 
 def module_of(value: Any) -> str:
@@ -107,7 +116,9 @@ def generated_fields(kind: type) -> list[Any]:
     attrs class were generated."""
     found: list[Any] = [vars(kind).get(name) for name in ("_fields", "_field_defaults")]
     for name, field in getattr(kind, "__dataclass_fields__", {}).items():
-        found += [name, field.default, field.default_factory, field.init, field.compare]
+        # The class of `MISSING` depends on the version of Python.
+        defaults = [each for each in (field.default, field.default_factory) if each is not MISSING]
+        found += [name, defaults, field.default is MISSING, field.init, field.compare]
     for field in getattr(kind, "__attrs_attrs__", ()):
         found += [field.name, getattr(field.default, "factory", field.default), field.converter]
     return found

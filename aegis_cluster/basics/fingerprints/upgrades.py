@@ -50,6 +50,8 @@ class _Walker07(Walker):
         return self._bytecode(function, given)
 
     def _parts(self, value: Any) -> Iterable[object]:
+        if is_a(value, frozendict):
+            return self._object(value)
         if is_a(value, BuiltinFunctionType):
             return [value.__qualname__, self.digest(value.__self__)]
         return super()._parts(value)

@@ -62,6 +62,7 @@ from aegis_cluster.basics.fingerprints.members import (
     namespace_of,
     origin_of,
     package_of,
+    resolved,
 )
 from aegis_cluster.basics.fingerprints.syntax import Import, Name, outline_of
 
@@ -85,12 +86,13 @@ _ATTRIBUTES: Final[dict[Any, tuple[str, ...]]] = {
     singledispatchmethod: ("dispatcher",),
 }
 """Types of the standard library, with the attributes that have their value."""
+_MAPPINGS: Final = (dict, frozendict, MappingProxyType)
 _MUTABLE: Final = (list, dict, set, deque, bytearray)
 _INTROSPECTION: Final = frozenset({"getattr", "vars", "attrgetter", "methodcaller", "__dict__"})
 """Code with one of these names may read any attribute."""
 _TRANSPARENT: Final = (
     type, ModuleType, FunctionType, BuiltinFunctionType, MethodType, partial, tuple, frozenset,
-    MappingProxyType, SimpleNamespace,
+    frozendict, MappingProxyType, SimpleNamespace,
 )  # fmt: skip
 """Other types whose objects a fingerprint tells apart."""
 _EXEMPTION: Final = "keep_snapshots"
@@ -224,7 +226,7 @@ class Walker:
             return [value.__name__, self.digest(value.__self__)] if is_method else [_public(value)]
         if is_a(value, Enum):
             return [value.name, self.digest(value.value), *self._object(value)]
-        if is_a(value, (tuple, frozenset, MappingProxyType, *_MUTABLE)):
+        if is_a(value, (tuple, frozenset, *_MAPPINGS, *_MUTABLE)):
             return [*self._items(value), *self._object(value)]
         for kind, names in _ATTRIBUTES.items():
             if is_a(value, kind):
@@ -270,7 +272,7 @@ class Walker:
             return []
         if is_a(container, (set, frozenset)):
             return [*sorted(self._all(list(container)))]
-        if not is_a(container, (dict, MappingProxyType)):
+        if not is_a(container, _MAPPINGS):
             return [*self._all(list(container))]
         entries = [self._all(entry) for entry in list(container.items())]
         if id(container) not in self._usage.iterated:
@@ -365,7 +367,7 @@ class Walker:
             return variable, attributes
         name, *rest = attributes
         if is_a(owner, ModuleType):
-            member = namespace_of(owner).get(name)
+            member = resolved(namespace_of(owner).get(name))
             if is_a(member, ModuleType) or (callable(member) and not _is_installed(owner)):
                 return self._callee(_Variable(owner, name, member), rest)
         elif self._reach > FingerprintScope.OWN_CODE and self._is_followed(owner):
@@ -435,7 +437,8 @@ class Walker:
             self._usage.attributes.add(name)
         if self._reach is FingerprintScope.OWN_CODE or name in ("__name__", "__file__"):
             return None
-        return _Variable(function.__globals__, name, function.__globals__.get(name, _ABSENT))
+        namespace = function.__globals__
+        return _Variable(namespace, name, resolved(namespace.get(name, _ABSENT)))
 
     def _resolve(self, variable: _Variable, reference: Reference) -> tuple[_Variable, list[str]]:
         """Follow a reference's attributes as far as they are plain values, and record its use.
@@ -454,7 +457,7 @@ class Walker:
             self._usage.assigned.add(variable.key)
         elif reference.use is Use.MUTATE and is_a(variable.value, _MUTABLE):
             self._usage.mutated.add(id(variable.value))
-        elif reference.use is Use.ITERATE and is_a(variable.value, (dict, MappingProxyType)):
+        elif reference.use is Use.ITERATE and is_a(variable.value, _MAPPINGS):
             self._usage.iterated.add(id(variable.value))
         return variable, remaining
 
@@ -466,7 +469,7 @@ class Walker:
             return None
         if is_a(owner, ModuleType):
             namespace = namespace_of(owner)
-            return _Variable(namespace, name, namespace.get(name, _ABSENT))
+            return _Variable(namespace, name, resolved(namespace.get(name, _ABSENT)))
         if not is_a(owner, type) and name in (fields := fields_of(owner)):
             return _Variable(owner, name, fields[name])
         for base in class_of(owner).__mro__:
@@ -581,7 +584,9 @@ class Walker:
         return not name.startswith("__") and not attributes.isdisjoint(_INTROSPECTION)
 
     def _named(self, namespace: Mapping[str, Any]) -> dict[str, Any]:
-        return {name: value for name, value in list(namespace.items()) if self._is_named(name)}
+        return {
+            name: resolved(value) for name, value in list(namespace.items()) if self._is_named(name)
+        }
 
     def _members(self, owner: object, members: Mapping[str, Any]) -> list[tuple[str, str]]:
         names = (name for name in sorted(members) if (id(owner), name) not in self._usage.assigned)
@@ -629,7 +634,7 @@ def _loggers_of(function: FunctionType) -> frozenset[str]:
     return frozenset(
         name
         for name in _names_in(function.__code__)
-        if (value := scope.get(name)) is print
+        if (value := resolved(scope.get(name))) is print
         or is_a(value, (logging.Logger, logging.LoggerAdapter))
         or package_of(value) in _LOGGING_PACKAGES
     )

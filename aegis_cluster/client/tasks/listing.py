@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from aegis_cluster.client.tasks.delayed import DueOrder
     from aegis_cluster.wire.records import Record
 
-STATES: Final[tuple[str, ...]] = get_args(TaskState)[:-1]
+STATES: Final[tuple[str, ...]] = get_args(TaskState.__value__)[:-1]
 PAGE = 200
 CURSORS_KEPT: Final = 1_000
 UPCOMING, IN_TOPIC, PAST = range(3)

@@ -217,6 +217,39 @@ def test_an_edit_within_a_local_import_counts(tmp_path, monkeypatch):
     del sys.modules["local_rates"]
 
 
+@pytest.mark.parametrize(
+    "program",
+    [
+        "lazy from lazy_rates import RATE\ndef convert(n): return n * RATE",
+        "lazy from lazy_rates import scale\ndef convert(n): return scale(n)",
+        "lazy import lazy_rates\ndef convert(n): return lazy_rates.scale(n)",
+        "import facade\ndef convert(n): return facade.scale(n)",
+        "import facade\ndef convert(n): return getattr(facade, 'RATE') * n",
+        "lazy import logging\nlazy import lazy_rates\n"
+        "def convert(n):\n logging.debug(n)\n return lazy_rates.RATE",
+    ],
+)
+def test_an_edit_behind_a_lazy_import_counts_and_its_first_use_does_not(
+    tmp_path, monkeypatch, program
+):
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    (tmp_path / "facade.py").write_text("lazy from lazy_rates import RATE, scale")
+
+    def version(rate, is_used):
+        (tmp_path / "lazy_rates.py").write_text(f"RATE = {rate}\ndef scale(n): return n * RATE")
+        function = loaded(program)
+        if is_used:
+            function(1)
+        try:
+            return fingerprint(function, FingerprintScope.APPLICATION)
+        finally:
+            sys.modules.pop("lazy_rates", None)
+            sys.modules.pop("facade", None)
+
+    assert version(2, False) == version(2, True) != version(30, False)
+
+
 def test_a_file_that_changed_after_its_import_is_not_taken_for_the_running_code(tmp_path):
     def imported(factor):
         file.write_text(f"def convert(n): return n * {factor}")
