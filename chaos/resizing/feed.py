@@ -37,7 +37,9 @@ class SourceDatabase:
         self._run("VACUUM INTO ?", str(file))
 
     def _run(self, sql: str, *values: str) -> list[tuple[int]]:
-        with closing(sqlite3.connect(self.file, SETTLE_S, isolation_level=None)) as database:
+        with closing(
+            sqlite3.connect(self.file, timeout=SETTLE_S, isolation_level=None)
+        ) as database:
             return database.execute(sql, values).fetchall()
 
     @contextmanager

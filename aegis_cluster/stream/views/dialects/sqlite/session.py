@@ -55,7 +55,7 @@ class SQLiteSession(SourceSession):
         if not path.is_file():
             raise SourceError(f"There is no database at {path}")
         self._connection = sqlite3.connect(
-            path, BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
+            path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
         )
         self._connection.text_factory = text_of
         self._connection.execute("PRAGMA query_only = true")
