@@ -36,6 +36,13 @@ class IndexUnavailable(Exception):
     """The disk refuses an operation; it may work later."""
 
 
+class _InMemory(sqlite3.Connection):
+    """It holds no file, so a shard that is dropped need not close it."""
+
+    def __del__(self) -> None:
+        self.close()
+
+
 class IndexFile:
     """A SQLite file that can be rebuilt.
 
@@ -116,7 +123,10 @@ class IndexFile:
             owners.make_folders(os.path.dirname(self._path))
         # Only one thread uses it at a time, but another one may close it.
         connection = sqlite3.connect(
-            self._path or ":memory:", check_same_thread=False, isolation_level=None
+            self._path or ":memory:",
+            check_same_thread=False,
+            isolation_level=None,
+            factory=sqlite3.Connection if self._path else _InMemory,
         )
         if self._path is not None:
             # A chown if this runs as root; SQLite gives its other files the same owner.

@@ -197,7 +197,7 @@ def context_of_call(call: FrameType) -> Context | None:
     if _module(call) == "concurrent.futures.thread":
         with suppress(AttributeError, KeyError, TypeError):
             item = call.f_locals["self"]
-            submitted = getattr(item, "fn", None) or item.task[0]  # `partial(context.run, …)`
+            submitted = item.task[0]  # `partial(context.run, …)`
             context = submitted.func.__self__
             return context if isinstance(context, Context) else None
     return None
@@ -206,6 +206,8 @@ def context_of_call(call: FrameType) -> Context | None:
 # ---- loop statements
 
 _LOOP_STEPS: Final = ("FOR_ITER", "GET_AITER")
+_INLINED_CALLS: Final = ("TO_BOOL", "LIST_APPEND", "SET_ADD")
+"""What follows the step of a loop into which Python has turned a call such as `any(… for …)`."""
 _YIELDS: Final = ("YIELD_VALUE", "RESUME")
 _ORDERLY_ENDS: Final = (
     *("POP_", "END_", "FOR_ITER", "RETURN_"),
@@ -231,7 +233,11 @@ def loop_statements(frame: FrameType | None) -> list[int]:
     statements = []
     while frame is not None:
         code = frame.f_code
-        if _instruction(frame).startswith(_LOOP_STEPS) and code.co_name != "<genexpr>":
+        if (
+            _instruction(frame).startswith(_LOOP_STEPS)
+            and code.co_name != "<genexpr>"
+            and _next_instruction(frame) not in _INLINED_CALLS
+        ):
             statements.append(id(frame))
         frame = frame.f_back if code.co_flags & inspect.CO_GENERATOR else None
     return statements
@@ -255,10 +261,9 @@ def is_left_by_exception(statements: Collection[int], frame: FrameType | None) -
 
 def drops_result(frame: FrameType | None) -> bool:
     """Whether a frame makes its present call as a statement, and so drops what it returns."""
-    if frame is None or not _instruction(frame).startswith(("CALL", "PRECALL")):
+    if frame is None or not _instruction(frame).startswith("CALL"):
         return False
-    names = (opcode.opname[number] for number in frame.f_code.co_code[frame.f_lasti + 2 :: 2])
-    return next((name for name in names if name != "CACHE"), "") == "POP_TOP"
+    return _next_instruction(frame) == "POP_TOP"
 
 
 def is_leaving_with_block(frame: FrameType) -> bool:
@@ -274,6 +279,11 @@ def _instruction(frame: FrameType) -> str:
     while index and opcode.opname[code[index]] == "CACHE":
         index -= 2
     return opcode.opname[code[index]]
+
+
+def _next_instruction(frame: FrameType) -> str:
+    names = (opcode.opname[number] for number in frame.f_code.co_code[frame.f_lasti + 2 :: 2])
+    return next((name for name in names if name != "CACHE"), "")
 
 
 # ---- others

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -28,6 +28,13 @@ from aegis_cluster.cdc.source import PartitionResumeState
 from aegis_cluster.cdc.table_choice import TableChoice
 
 AT = LogPosition(1, 100)
+_OPEN = ExitStack()
+
+
+@pytest.fixture(autouse=True)
+def _snapshots_are_closed():
+    with _OPEN:
+        yield
 
 
 class Halfway:
@@ -51,6 +58,7 @@ class Halfway:
             rows=lambda *_, **__: ((row, [str(row["x"])]) for row in self.rows),
         )
         self.snapshots = Snapshots(reader, self.schema, self.output, 100_000)
+        _OPEN.callback(self.snapshots.close)
 
     def step(self) -> list:
         self.snapshots.take_needs()

@@ -1,6 +1,12 @@
-"""Tests that the data of every release opens, and that the last one's interfaces still work."""
+"""Tests that the data of every release opens, and that the last one's interfaces still work.
+
+The fingerprints of 0.5 to 0.7 hold only for the Python that has stored them. Archives whose tests
+expect state to be kept must be recorded again when the project moves to another Python.
+"""
 
 from pathlib import Path
+
+import pytest
 
 FOLDER = Path(__file__).parents[1] / "data" / "released"
 RELEASES = sorted(FOLDER.glob("*/"))
@@ -13,8 +19,6 @@ def every(*names: str, older=()):
 
     older: marks for all releases but the last.
     """
-    import pytest  # the environment of `tasks` has none
-
     files = [
         pytest.param(
             release / name,

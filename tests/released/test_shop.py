@@ -35,8 +35,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), every("shop.tar.gz")]
 
 @pytest.fixture
 def folder(file, tmp_path):
-    unpack(file, tmp_path / "shop")
-    return tmp_path / "shop"
+    folder = tmp_path / file.parent.name
+    unpack(file, folder)
+    return folder
 
 
 def payloads(messages) -> list:
@@ -113,7 +114,9 @@ async def go_on_with_logins(engine, folder) -> None:
     async with shop.logins_of(engine, folder) as logins:
         await logins.catch_up()
         assert logins.state("ann") == {"since": program.TIME, "versions": (0, 1, 2)}
-        assert logins.applied == 2, "the file has the first event"
+        # 0.6's archive is from Python 3.11, whose fingerprints cannot be checked here.
+        is_recomputed = folder.name == "0.6.0"
+        assert logins.applied == (3 if is_recomputed else 2), "the file has the first event"
 
 
 async def go_on_with_rights(engine, folder, date) -> None:

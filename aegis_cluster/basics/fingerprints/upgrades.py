@@ -36,6 +36,10 @@ def fingerprint_07(value: object, reach: FingerprintScope, holders: tuple[type, 
     return VERSION + _Walker07.digest_of(value, reach, holders, None)
 
 
+def is_from_other_python(stored: str) -> bool:
+    return stored.startswith("v2 ") and not stored.startswith(VERSION)
+
+
 def renewed(stored: str, value: object, reach: FingerprintScope) -> str:
     """Return the present fingerprint of a value if release 0.7 has stored that of the same value.
     Otherwise return the stored one. One from another Python equals none, so it counts as an

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs
 
+from aegis_cluster.basics.fingerprints.upgrades import is_from_other_python
 from aegis_cluster.stream import node_specs
 from aegis_cluster.stream.common.advice import DRAIN_ADVICE
 from aegis_cluster.stream.common.columns import Columns
@@ -239,6 +240,11 @@ def _replaced_views(diff: Diff, status: DeploymentStatus) -> list[str]:
     return [name for name, _ in old ^ new]
 
 
+def _fingerprints_in(diff: Diff) -> Iterator[str]:
+    for step in diff.stored.steps:
+        yield from (step.digest, *step.functions.values())
+
+
 def refusals(diff: Diff, status: DeploymentStatus, why: str) -> Iterator[str]:
     """Yield a refusal for the edits that nothing accounts for.
 
@@ -252,6 +258,8 @@ def refusals(diff: Diff, status: DeploymentStatus, why: str) -> Iterator[str]:
     if not (tables or streams):
         return
     text = f"The state of {listed([*tables, *streams])} was computed by other code"
+    if any(map(is_from_other_python, _fingerprints_in(diff))):
+        text += " or under another Python, which release 0.7's fingerprints cannot tell apart"
     if diff.is_replaced:
         text += ", which has replaced this version. Run that one"
     elif why:
