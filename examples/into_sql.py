@@ -55,6 +55,7 @@ def main() -> None:
                 count(db, batch, subscriber.checkpoint)
     for shop, amount in db.execute("SELECT * FROM sums ORDER BY shop"):
         print(shop, amount)
+    db.close()
 
 
 if __name__ == "__main__":

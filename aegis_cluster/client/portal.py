@@ -360,12 +360,16 @@ class BlockingJob(BlockingContext[Inner]):
         return self
 
 
+wraps: Final = functools.partial(functools.wraps, updated=())
+"""It leaves out a method's attributes, one of which may mark it as a coroutine function."""
+
+
 def blocking_wrapped[T, **P](
     kind: Callable[[Portal, Any], T], method: Callable[Concatenate[Any, P], Any]
 ) -> Method[P, T]:
     """Turn a method into one that blocks and returns the blocking form of its result."""
 
-    @functools.wraps(method)
+    @wraps(method)
     def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> T:
         result = self._portal.run(result_of(lambda: method(self._inner, *args, **kwargs)))
         return kind(self._portal, result)
@@ -379,7 +383,7 @@ def blocking_fork_safe[ForkSafe: "Blocking[Any]", **P](
     """Like `blocking_wrapped`, for an object that a forked process can go on to use."""
     make = blocking_wrapped(kind, method)
 
-    @functools.wraps(method)
+    @wraps(method)
     def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> ForkSafe:
         blocking_form = make(self, *args, **kwargs)
         renew_after_fork(blocking_form, lambda: make(self, *args, **kwargs))
@@ -412,7 +416,7 @@ def blocking_close[**P](
 ) -> Method[P, None]:
     """Turn a coroutine method that closes an object into one that waits for its end."""
 
-    @functools.wraps(method)
+    @wraps(method)
     def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
         self._end(method(self._inner, *args, **kwargs))
 
@@ -424,7 +428,7 @@ def blocking_iterator[**P, T](
 ) -> Method[P, Iterator[T]]:
     """Turn a method for `async for` into one for `for`."""
 
-    @functools.wraps(method)
+    @wraps(method)
     def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         portal = self._portal
         return _stepped(portal, method(self._inner, *args, **kwargs))
@@ -536,7 +540,7 @@ def blocking_health_check[**P](
 ) -> Method[P, Health]:
     """Turn a `healthy` into one that blocks; see `health_through`."""
 
-    @functools.wraps(method)
+    @wraps(method)
     def call(self: Blocking[Any], /, *args: P.args, **kwargs: P.kwargs) -> Health:
         return health_through(self, lambda: method(self._inner, *args, **kwargs))
 

@@ -173,6 +173,8 @@ class _ProjectionConnection(sqlite3.Connection):
         except (sqlite3.ProgrammingError, sqlite3.InterfaceError) as error:
             if "binding parameter" not in str(error):
                 raise
+        except DeprecationWarning:
+            pass  # about Python's own adapter for dates, where warnings are errors
         return _execute(self, sql, converted(parameters, for_sqlite))
 
     def executemany(self, sql: str, rows: Any, /) -> sqlite3.Cursor:

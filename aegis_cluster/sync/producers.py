@@ -73,7 +73,7 @@ def _queueing[**P](method: Callable[Concatenate[Any, P], Any]) -> Method[P, Pend
     general: Any = blocking_wrapped(Pending, method)
     inner_send: Any = method
 
-    @functools.wraps(method)
+    @functools.wraps(method, updated=())
     def send(
         self: Any,
         topic: str,

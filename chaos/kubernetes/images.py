@@ -16,7 +16,7 @@ from aegis_cluster.versions import PROGRAM
 from chaos.kubernetes.isolation import run
 
 BASE: Final = Path(sys.prefix, "node-image")
-"""Debian's Python with the libraries, from `tools/install`."""
+"""Debian's base with Python and the libraries, from `tools/install`."""
 PAUSE: Final = "localhost/pause:1"
 _AEGIS: Final = (
     "#!/usr/bin/python3\nimport sys\nfrom aegis_cluster.cli import main\nsys.exit(main())\n"

@@ -85,10 +85,11 @@ class Killed(Exception):
     pass
 
 
-def test_a_sale_counts_once_although_its_batch_comes_again(tmp_path: Path) -> None:
+def test_a_sale_counts_once_although_its_batch_comes_again(tmp_path: Path, request) -> None:
     """A worker dies after the database has the batch, and before the group commits it."""
     into_sql = example("into_sql")
     db = sqlite3.connect(":memory:")
+    request.addfinalizer(db.close)
     db.executescript(into_sql.SCHEMA)
     batches = []
     with sync.StreamingEngine.open(tmp_path, request_timeout=60) as engine:
