@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import weakref
 from typing import Any, Final, Protocol
 
 from aegis_cluster.databases.address import Address
@@ -42,6 +43,7 @@ class _SQLiteKeys:
         with owners.creating(path):
             os.close(os.open(path, os.O_CREAT | os.O_RDWR, 0o600))
         self._db = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
+        weakref.finalize(self, self._db.close).atexit = False  # programs need not close their keys
         self._db.execute("PRAGMA secure_delete = ON")
         self._db.execute("PRAGMA synchronous = FULL")
         self._db.execute("PRAGMA fullfsync = ON")  # on macOS, past the drive's cache

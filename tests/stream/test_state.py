@@ -210,6 +210,7 @@ def test_results_can_be_written_to_a_database(tmp_path: Path) -> None:
     path = tmp_path / "out.db"
     with sqlite3.connect(path) as database:
         database.execute("CREATE TABLE counts (who TEXT PRIMARY KEY, n INTEGER)")
+    database.close()
     upsert = "INSERT INTO counts VALUES (?, ?) ON CONFLICT (who) DO UPDATE SET n = excluded.n"
     sink = DatabaseSink(partial(sqlite3.connect, path), upsert, lambda key, n: (key, n))
     app = StreamProcessor(None, "app", on_error="skip")
