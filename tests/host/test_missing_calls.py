@@ -161,6 +161,7 @@ def test_an_embedded_engine_needs_none_of_the_calls_that_have_a_substitute(tmp_p
     with pytest.MonkeyPatch.context() as patch:
         for name in set(NAMES) - ONLY_NODES_NEED - {"select.epoll"}:  # asyncio has chosen that
             take_away(name, patch)
+        patch.setattr(os, "process_cpu_count", os.cpu_count)  # as without `sched_getaffinity`
         for count in (1, 2):
             with sync.StreamingEngine.open(tmp_path, request_timeout=WAIT_MAX_S) as engine:
                 engine.create_topic("t", exist_ok=True)

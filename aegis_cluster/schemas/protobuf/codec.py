@@ -6,6 +6,7 @@ The data begins with Confluent's message indexes, which select a message type in
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator
 from copy import deepcopy
 from functools import cache, partial
@@ -78,7 +79,9 @@ class ProtobufCodec:
         value = json.Decoder(float_hook=_number).decode(text)
         if not isinstance(value, dict) and isinstance(self._declared(kind), dict):
             raise TypeError("a message is a JSON object")
-        message = ParseDict(value, kind(), descriptor_pool=kind.DESCRIPTOR.file.pool)
+        # Protobuf reads both alphabets of Base64 with Python's function for one, which warns.
+        with warnings.catch_warnings(action="ignore", category=FutureWarning):
+            message = ParseDict(value, kind(), descriptor_pool=kind.DESCRIPTOR.file.pool)
         _keep_unknown(kind.FromString(like[start:]), message)
         return like[:start] + bytes(message.SerializeToString())
 
