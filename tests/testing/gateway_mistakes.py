@@ -36,8 +36,13 @@ def edit(patch, function, old, new):
     assert source.count(old) == 1, f"{function.__qualname__} no longer has {old!r}, once"
     flags = __future__.annotations.compiler_flag
     module = compile(source.replace(old, new), inspect.getfile(function), "exec", flags)
-    (code,) = filter(inspect.iscode, module.co_consts)
-    patch.setattr(function, "__code__", code)
+    patch.setattr(function, "__code__", next(_codes_named(function.__code__.co_name, module)))
+
+
+def _codes_named(name, code):
+    """Annotations and type parameters have code too, and the latter contains the function's."""
+    for inner in filter(inspect.iscode, code.co_consts):
+        yield from [inner] if inner.co_name == name else _codes_named(name, inner)
 
 
 # Reads

@@ -11,7 +11,7 @@ The options of a row say what the call does with the function:
 
 import inspect
 import sqlite3
-from contextlib import closing, nullcontext
+from contextlib import ExitStack, closing, nullcontext
 from functools import partial
 
 from aegis_cluster import EventFilter, Message, TaskFailed, TaskQueue, add_job_hook, remove_job_hook
@@ -200,9 +200,9 @@ def early_results(_, shape):
 
 
 def written_by(form, connect_shape, row_shape):
-    with closing(sqlite3.connect(path := form.path())) as db:
+    with closing(sqlite3.connect(path := form.path())) as db, ExitStack() as opened:
         db.execute("CREATE TABLE numbers (number)")
-        connect = connect_shape(lambda: sqlite3.connect(path))
+        connect = connect_shape(lambda: opened.enter_context(closing(sqlite3.connect(path))))
         parameters = row_shape(lambda _, number: [number])
         sink = DatabaseSink(connect, "INSERT INTO numbers VALUES (?)", parameters)
         driver = TopologyTestDriver(StreamProcessor(None, "app").source("in").sink(sink))

@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from annotationlib import Format
 
 from tests.released.describe import MODULES, public_values
 
@@ -32,7 +33,9 @@ NOT_FOR_APPLICATIONS = (
 
 def takes_users_object(function):
     try:
-        parameters = inspect.signature(function).parameters.values()
+        parameters = inspect.signature(
+            function, annotation_format=Format.STRING
+        ).parameters.values()
     except ValueError:  # a function of C
         return False
     annotations = " ".join(

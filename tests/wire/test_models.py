@@ -180,7 +180,7 @@ def test_what_does_not_fit_is_named(kind):
         (None, r"it is None, which deletes a key; type=Order\w* \| None accepts"),
         (b"\xff{", "JSON"),
         (b"", "JSON|truncated"),
-        (b'{"x":' + b"[" * 100_000, "ecursion"),
+        (b'{"x":' + b"[" * 10**6, "ecursion|truncated"),  # as deep as the stack allows
         ([1], "object"),
     ]:
         with pytest.raises(CorruptRecord, match=said):

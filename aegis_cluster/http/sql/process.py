@@ -86,7 +86,11 @@ async def _end_all(idle: dict[str, asyncio.subprocess.Process]) -> None:
 async def _end(worker: asyncio.subprocess.Process) -> None:
     with suppress(ProcessLookupError):
         worker.kill()
-    await worker.communicate()
+    try:
+        await worker.communicate()
+    except asyncio.CancelledError:
+        await worker.communicate()  # the end of the event loop must not leave it unreaped
+        raise
 
 
 async def _within_limits(

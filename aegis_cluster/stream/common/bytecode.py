@@ -17,11 +17,10 @@ _SEE_LOCALS: Final = frozenset(
 _PURE_BUILTINS: Final = frozenset({"abs", "float", "int", "len", "max", "min", "round"})
 _PURE_PREFIXES: Final = (
     "BINARY_", "BUILD_", "COMPARE_OP", "CONTAINS_OP", "COPY", "IS_OP", "JUMP_", "LOAD_", "NOP",
-    "NOT_TAKEN", "POP_", "PUSH_NULL", "RESUME", "RETURN_CONST", "RETURN_VALUE", "STORE_FAST",
+    "NOT_TAKEN", "POP_", "PUSH_NULL", "RESUME", "RETURN_VALUE", "STORE_FAST",
     "SWAP", "TO_BOOL", "UNARY_",
 )  # fmt: skip
-_CALLS: Final = ("CALL", "PRECALL")
-_CONSTANTS: Final = ("LOAD_CONST", "LOAD_SMALL_INT")
+_CONSTANTS: Final = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
 
 
 def keys_looked_up(function: Callable[..., Any], position: int = 0) -> frozenset[str] | None:
@@ -55,7 +54,7 @@ def _key_after(steps: Sequence[dis.Instruction]) -> str | None:
         case [get, key, *rest] if _is_get(get) and _is_text(key) and rest:
             has_default = rest[0].opname in _CONSTANTS
             call = rest[-1] if has_default else rest[0]
-            if call.opname in _CALLS and call.arg == 1 + has_default:
+            if call.opname == "CALL" and call.arg == 1 + has_default:
                 return str(key.argval)
     return None
 
@@ -65,11 +64,11 @@ def _is_text(step: dis.Instruction) -> bool:
 
 
 def _is_subscript(step: dis.Instruction) -> bool:
-    return step.opname == "BINARY_SUBSCR" or (step.opname, step.argrepr) == ("BINARY_OP", "[]")
+    return (step.opname, step.argrepr) == ("BINARY_OP", "[]")
 
 
 def _is_get(step: dis.Instruction) -> bool:
-    return step.opname in ("LOAD_METHOD", "LOAD_ATTR") and step.argval == "get"
+    return step.opname == "LOAD_ATTR" and step.argval == "get"
 
 
 def is_pure(function: Callable[..., Any]) -> bool:
@@ -79,9 +78,9 @@ def is_pure(function: Callable[..., Any]) -> bool:
         return False
     code = function.__code__
     operations = {step.opname for step in _instructions(code)}
-    if not all(name in _CALLS or name.startswith(_PURE_PREFIXES) for name in operations):
+    if not all(name == "CALL" or name.startswith(_PURE_PREFIXES) for name in operations):
         return False
-    if operations.isdisjoint(_CALLS):
+    if "CALL" not in operations:
         return True
     callable_names = (_PURE_BUILTINS | {"get"}) - function.__globals__.keys()
     return not code.co_freevars and callable_names.issuperset(code.co_names)

@@ -150,8 +150,9 @@ cpdef Size row_bytes(row) except -1
 @cython.locals(content=bytes)
 cdef inline Size _length(field) except -1
 
+# `rows` has no type, because Cython's `enumerate` does not check a list for None.
 @cython.locals(index=Size)
-cpdef list doubtful_rows(list rows, Size size_max, bint needs_keys)
+cpdef list doubtful_rows(rows, Size size_max, bint needs_keys)
 
 cdef class RowQueue:
     cdef public list items

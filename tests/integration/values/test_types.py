@@ -113,13 +113,15 @@ def test_decimals_and_durations_are_added_exactly():
     assert mean.payload == timedelta(2)
 
 
-def test_a_table_keeps_unchanged_values_and_a_database_gets_no_placeholder():
+def test_a_table_keeps_unchanged_values_and_a_database_gets_no_placeholder(request):
     changes = [{"after": {"views": n, "body": body}} for n, body in enumerate(["long", UNCHANGED])]
     last = results(lambda rows: rows.key_by(len).to_table(), *changes)[-1]
     assert last.payload == {"after": {"views": 1, "body": "long"}}
 
     def connect():
-        return sqlite3.connect(":memory:").execute("CREATE TABLE t (a)").connection
+        database = sqlite3.connect(":memory:", check_same_thread=False)
+        request.addfinalizer(database.close)
+        return database.execute("CREATE TABLE t (a)").connection
 
     sink = DatabaseSink(connect, "INSERT INTO t VALUES (:a)", None)
     ((row, error),) = asyncio.run(sink.write([{"a": PRICE}, {"a": UNCHANGED}])).items()
