@@ -202,7 +202,9 @@ def early_results(_, shape):
 def written_by(form, connect_shape, row_shape):
     with closing(sqlite3.connect(path := form.path())) as db, ExitStack() as opened:
         db.execute("CREATE TABLE numbers (number)")
-        connect = connect_shape(lambda: opened.enter_context(closing(sqlite3.connect(path))))
+        connect = connect_shape(
+            lambda: opened.enter_context(closing(sqlite3.connect(path, check_same_thread=False)))
+        )
         parameters = row_shape(lambda _, number: [number])
         sink = DatabaseSink(connect, "INSERT INTO numbers VALUES (?)", parameters)
         driver = TopologyTestDriver(StreamProcessor(None, "app").source("in").sink(sink))

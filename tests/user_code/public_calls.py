@@ -34,7 +34,7 @@ NOT_FOR_APPLICATIONS = (
 def takes_users_object(function):
     try:
         parameters = inspect.signature(
-            function, annotation_format=Format.STRING
+            function, annotation_format=Format.FORWARDREF
         ).parameters.values()
     except ValueError:  # a function of C
         return False
