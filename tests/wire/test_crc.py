@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import runpy
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -38,4 +39,4 @@ def test_a_part_of_a_buffer_needs_no_copy() -> None:
 def test_a_library_without_its_compiled_part_is_refused_with_advice(monkeypatch):
     monkeypatch.setitem(sys.modules, "google_crc32c.cext", None)
     with pytest.raises(ConfigError, match="C compiler"):
-        runpy.run_path(crc.__file__)
+        runpy.run_path(str(Path(crc.__file__).with_name("crc.py")))  # also if it is compiled

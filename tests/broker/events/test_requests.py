@@ -200,6 +200,7 @@ def test_an_index_survives_a_restart_from_a_snapshot(
         store.append(["a", number - 1, ids(number)])
     store.cluster.until(lambda: host.partition(store.log_id).snapshot.index >= 20, "a snapshot")
     assert store.read("a")[0] == 29
+    host.alive.events._indexer._index.file.close()
     store.cluster.kill(host)
     host.start()
     host.alive.events._indexer._index = Index(str(tmp_path / "streams.sqlite"))
