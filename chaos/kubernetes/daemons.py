@@ -17,7 +17,9 @@ from chaos.kubernetes import images
 from chaos.kubernetes.isolation import ADDRESS, HOST, run
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
+
+    from chaos.rolling.programs import Program
 
 PROGRAMS: Final = Path(sys.prefix, "kubernetes", "bin")
 HELM: Final = Path(sys.prefix, "helm", "bin", "helm")
@@ -96,8 +98,11 @@ def apply(*objects: dict[str, Any]) -> None:
     kubectl("apply -f -", json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
 
 
-def start(scratch: Path) -> None:
-    """Return when pods can run. `kubectl` and `helm` then work in this process's environment."""
+def start(scratch: Path, programs: Iterable[Program]) -> None:
+    """Return when pods can run these programs.
+
+    `kubectl` and `helm` then work in this process's environment.
+    """
     os.chdir(scratch)
     _write_programs(scratch / "bin")
     path = os.pathsep.join(map(str, (scratch / "bin", PROGRAMS, HELM.parent, os.environ["PATH"])))
@@ -116,7 +121,8 @@ def start(scratch: Path) -> None:
         " --service-account-issuer https://kubernetes.default.svc --authorization-mode RBAC"
         " --service-cluster-ip-range 10.96.0.0/16"
     )
-    for archive in (images.pause_image(scratch), images.node_image(scratch)):
+    nodes = [images.node_image(scratch, program) for program in programs]
+    for archive in (images.pause_image(scratch), *nodes):
         until("containerd", lambda: succeeds("ctr version"))
         run(f"ctr -n k8s.io images import '{archive}'")
         archive.unlink()

@@ -1,4 +1,4 @@
-"""Images made without a registry: that of a node with this checkout's code, and a pod's sandbox."""
+"""Images made without a registry: that of a node with a release's code, and a pod's sandbox."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ import shutil
 import sys
 import tarfile
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-import aegis_cluster
-from aegis_cluster.versions import PROGRAM
 from chaos.kubernetes.isolation import run
+
+if TYPE_CHECKING:
+    from chaos.rolling.programs import Program
 
 BASE: Final = Path(sys.prefix, "node-image")
 """Debian's base with Python and the libraries, from `tools/install`."""
@@ -23,10 +24,10 @@ _AEGIS: Final = (
 )
 
 
-def node_image(scratch: Path) -> Path:
-    """Return an archive with what nodes/Dockerfile would build."""
-    top = scratch / "node"
-    shutil.copytree(Path(aegis_cluster.__file__).parent, top / "libraries/aegis_cluster")
+def node_image(scratch: Path, program: Program) -> Path:
+    """Return an archive with what nodes/Dockerfile would build of a release."""
+    top = scratch / f"node-{program.version.replace('.', '-')}"
+    shutil.copytree(program.source / "aegis_cluster", top / "libraries/aegis_cluster")
     run(f"'{BASE}/usr/bin/python3' -m compileall -q -j2 '{top}'")
     (programs := top / "usr/local/bin").mkdir(parents=True)
     (programs / "python").symlink_to("/usr/bin/python3")
@@ -39,7 +40,7 @@ def node_image(scratch: Path) -> Path:
         "WorkingDir": "/var/lib/aegis",
         "Entrypoint": ["aegis"],
     }
-    return _archive(f"docker.io/library/aegis-cluster:{PROGRAM}", [BASE, top], settings)
+    return _archive(f"docker.io/library/aegis-cluster:{program.version}", [BASE, top], settings)
 
 
 def pause_image(scratch: Path) -> Path:

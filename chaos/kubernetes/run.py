@@ -19,11 +19,12 @@ from aegis_cluster.sync import StreamingEngine
 from chaos.kafka.producers.running import NumberedProducer
 from chaos.kubernetes.daemons import WAIT_MAX_S, ZONE, apply, kubectl, succeeds, until
 from chaos.kubernetes.isolation import OUTER_ADDRESS, OUTSIDE, run
+from chaos.rolling.programs import COMMITS, PREVIOUS, ROOT, TODAY, Program, released
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-CHART: Final = Path(__file__).resolve().parents[2] / "nodes" / "chart"
+CHART: Final = ROOT / "nodes" / "chart"
 TOPIC: Final = "orders"
 PARTITIONS: Final = 6
 SERVICE: Final = "aegis.default.svc.cluster.local"
@@ -65,18 +66,54 @@ class Run:
         self._judge_records()
         self._step(self.reinstall)
         self._judge_records()
+        self._step(self.roll_back_after_losing_all_volumes)
+        self._judge_records()
+
+    def from_previous_release(self) -> None:
+        with ExitStack() as stack:
+            self._step(self.install_previous_release)
+            self._start_producers(stack)
+            self._step(self.upgrade)
+            self._step(self.roll_back)
+            self._step(self.upgrade)
+            self._step(self.finalize)
+            for producer in self._producers:
+                producer.finish(WAIT_MAX_S)
+        self._judge_records()
 
     # ---- steps
 
     def install(self) -> None:
-        kubectl("label namespace default pod-security.kubernetes.io/enforce=restricted")
-        Path("values.json").write_text(json.dumps(VALUES))
-        _helm("install --values values.json")
-        _aegis(f"topic create {TOPIC} --partitions {PARTITIONS} --replication-factor 3")
-        _aegis(f"user add shop --producer --topic {TOPIC}", self._password)
-        authority = _get("secret aegis-tls")["data"]["ca.crt"]
-        Path("ca.crt").write_bytes(base64.b64decode(authority))
-        self._credential = _aegis("keys issue shop").strip()
+        """The first attempt names a missing image, and an upgrade repairs it."""
+        _prepare_namespace()
+        run(f"helm install aegis '{CHART}' --values values.json --set image.tag=missing")
+        run(f"helm upgrade aegis '{CHART}' --reset-values --values values.json")
+        kubectl(f"delete pods {NODES}")
+        _await_pods(3)
+        self._add_shop(f"--producer --topic {TOPIC}")
+
+    def install_previous_release(self) -> None:
+        _prepare_namespace()
+        chart = Path("previous.tgz").resolve()
+        tree = f"{COMMITS[PREVIOUS]}:nodes/chart"
+        run(f"git -C '{ROOT}' archive --prefix aegis-cluster/ --output '{chart}' {tree}")
+        _helm(f"install --values values.json --set-string image.tag={PREVIOUS}", chart)
+        self._add_shop(rights="")
+        self._expect_release(released(PREVIOUS))
+
+    def upgrade(self) -> None:
+        _helm("upgrade --reuse-values --set image.tag=")
+        self._expect_release(TODAY)
+
+    def roll_back(self) -> None:
+        run(f"helm rollback aegis 1 --wait --timeout {WAIT_MAX_S}s")
+        self._expect_release(released(PREVIOUS))
+
+    def finalize(self) -> None:
+        """The user of the previous release had no ACLs, and keeps its access."""
+        _aegis("cluster finalize")
+        self._use_dashboard()
+        self._back_up()
 
     def rolling_update(self) -> None:
         before = _pods()
@@ -128,6 +165,7 @@ class Run:
         self._expect("nodes in the log", {json.loads(line)["node"] for line in lines}, {"aegis-1"})
         until("the budget", lambda: _get("pdb aegis")["status"]["disruptionsAllowed"] == 1)
         self._use_dashboard()
+        self._ask_for_metrics()
         self._back_up()
         self._run_worker()
         run(f"helm test aegis --timeout {WAIT_MAX_S}s")
@@ -137,6 +175,19 @@ class Run:
         run("helm uninstall aegis --wait")
         until("the pods to go", lambda: not _pods())
         _helm("install --values values.json")
+
+    def roll_back_after_losing_all_volumes(self) -> None:
+        """The nodes wait for a restore, although the first revision has the Job `init`."""
+        self._back_up()
+        _helm("upgrade --reuse-values")
+        kubectl("delete pvc data-aegis-0 data-aegis-1 data-aegis-2 --wait=false")
+        kubectl(f"delete pods {NODES}")
+        run(f"helm rollback aegis 1 --timeout {WAIT_MAX_S}s")
+        kubectl(f"wait --for condition=Complete job/aegis-init-1 --timeout {WAIT_MAX_S}s")
+        until("aegis-1", lambda: succeeds("kubectl exec aegis-1 -c node -- true"))
+        run(f"cp -a '{_volume('backups')}/aegis' '{_volume('data-aegis-1')}/backups'")
+        _aegis("backup restore /var/lib/aegis/backups --waiting-node")
+        _await_pods(3)
 
     # ---- options
 
@@ -149,12 +200,23 @@ class Run:
             with urllib.request.urlopen(request, timeout=WAIT_MAX_S, context=context) as answer:
                 self._expect(f"{wanted} at {url}", wanted in answer.read().decode(), True)
 
+    def _ask_for_metrics(self) -> None:
+        """Without a login, they name no topic."""
+        url = "https://aegis-0.aegis-nodes.default.svc.cluster.local:9100/metrics"
+        context = ssl.create_default_context(cafile="ca.crt")
+        with urllib.request.urlopen(url, timeout=WAIT_MAX_S, context=context) as answer:
+            metrics = answer.read().decode()
+        self._expect(
+            "nodes and topics", ("kafka_brokers" in metrics, TOPIC in metrics), (True, False)
+        )
+
     def _back_up(self) -> None:
         spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
         name = {"name": "backups"}
         apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": name, "spec": spec})
         kubectl("create job backup --from cronjob/aegis-backup")
         kubectl(f"wait --for condition=Complete job/backup --timeout {WAIT_MAX_S}s")
+        kubectl("delete job backup")
         self._expect("a backup", "The last backup was" in _aegis("cluster status"), True)
 
     def _run_worker(self) -> None:
@@ -168,6 +230,13 @@ class Run:
         kubectl("delete deployment mailer")
 
     # ---- clients
+
+    def _add_shop(self, rights: str) -> None:
+        _aegis(f"topic create {TOPIC} --partitions {PARTITIONS} --replication-factor 3")
+        _aegis(f"user add shop {rights}", self._password)
+        authority = _get("secret aegis-tls")["data"]["ca.crt"]
+        Path("ca.crt").write_bytes(base64.b64decode(authority))
+        self._credential = _aegis("keys issue shop").strip()
 
     def _start_producers(self, stack: ExitStack) -> None:
         login = {
@@ -223,6 +292,12 @@ class Run:
             self.problems += producer.problems(stored)
         print(f"{len(stored)} records are stored", flush=True)
 
+    def _expect_release(self, program: Program) -> None:
+        kubectl(f"rollout status statefulset/aegis --timeout {WAIT_MAX_S}s")
+        for pod in _pods():
+            version = kubectl(f"exec {pod} -c node -- aegis --version")
+            self._expect(f"{program.version} in {pod}", program.version in version, True)
+
     def _expect(self, what: str, found: object, wanted: object) -> None:
         if found != wanted:
             self.problems.append(f"{what}: {found} instead of {wanted}")
@@ -236,9 +311,14 @@ def _longest_pause(producer: NumberedProducer, since: float) -> float:
     return round(max(b - a for moments in times.values() for a, b in pairwise(moments)), 2)
 
 
-def _helm(command: str) -> None:
+def _prepare_namespace() -> None:
+    kubectl("label namespace default pod-security.kubernetes.io/enforce=restricted")
+    Path("values.json").write_text(json.dumps(VALUES))
+
+
+def _helm(command: str, chart: Path = CHART) -> None:
     verb, _, options = command.partition(" ")
-    run(f"helm {verb} aegis '{CHART}' {options} --wait --timeout {WAIT_MAX_S}s")
+    run(f"helm {verb} aegis '{chart}' {options} --wait --timeout {WAIT_MAX_S}s")
 
 
 def _aegis(command: str, given: str = "") -> str:
@@ -247,6 +327,12 @@ def _aegis(command: str, given: str = "") -> str:
 
 def _get(what: str) -> Any:
     return json.loads(kubectl(f"get {what} -o json"))
+
+
+def _volume(claim: str) -> str:
+    """The directory on the machine that holds a claim's files."""
+    volume = _get(f"pv {_get(f'pvc {claim}')['spec']['volumeName']}")
+    return str(volume["spec"]["local"]["path"])
 
 
 def _pods() -> dict[str, str]:

@@ -15,11 +15,11 @@ clusterDomain: cluster.local
 secret: ""
 # Or the name of your own Secret, with the key `secret`.
 existingSecret: ""
-# Whether a Job runs `aegis cluster init`. auto: at `helm install`, and never at an upgrade.
+# Whether a Job runs `aegis cluster init`. auto: only to complete an installation.
 init: auto
 # Whether a Job decommissions the pods that an upgrade or a rollback would remove.
 decommissionOnScaleDown: true
-# False: fail instead of drawing a secret or an authority, which Argo CD would do at every sync.
+# False: fail instead of generating a secret or an authority, which Argo CD would do at every sync.
 generateSecrets: true
 
 # Keys of `[node]`, such as `election_timeout: 2s`.
@@ -52,7 +52,7 @@ serviceAccount:
 
 disruptionBudget: true
 # Clients may try a restarted pod's old address for a minute: DNS caches it for 30 s, and librdkafka
-# waits as long for a connection. So long it must not lead, which the setting `leader_return` also ensures.
+# waits as long for a connection. The pod must not lead in that time, which `leader_return` also ensures.
 minReadySeconds: 60
 
 # Set a key to "" to remove it, as OpenShift requires for the ids.
@@ -88,7 +88,7 @@ dashboard:
   enabled: false # with the HTTP API, at port 8081, for users who log in
   publicUrl: "" # behind an Ingress
 
-# These need the Prometheus Operator.
+# These need the Prometheus Operator. With either, port 9100 also shows topics and consumers.
 prometheus:
   podMonitor: false
   rules: false
@@ -109,7 +109,7 @@ backup:
   keep: 14
   maxAgeHours: 26 # for the alert
 
-# For the pods that found, decommission, back up and test.
+# For the pods that initialize, decommission, back up and test.
 jobs:
   resources:
     requests: {cpu: 100m, memory: 128Mi}

@@ -108,6 +108,14 @@ def test_a_node_accepts_its_settings_and_guards_its_listeners(values, tmp_path):
         assert asked["path"] == ("/ready?exclude=disk" if probe == "readinessProbe" else "/health")
 
 
+@pytest.mark.parametrize(
+    ("values", "is_open"),
+    [("", False), ("prometheus.podMonitor=true", True), ("prometheus.rules=true", True)],
+)
+def test_metrics_name_topics_without_a_login_only_for_prometheus(values, is_open, tmp_path):
+    assert list(node_of(rendered(values), 0, tmp_path).without_login) == ["http_metrics"] * is_open
+
+
 def test_each_node_gets_the_remote_storage_with_its_credentials(tmp_path):
     objects = rendered("remoteStorage.place=s3://bucket/shop,remoteStorage.envSecret=aws")
     assert node_of(objects, 2, tmp_path).remote_storage == "s3://bucket/shop"
@@ -201,6 +209,22 @@ def test_only_an_installation_founds_a_cluster_and_it_waits_for_no_pod():
     assert "annotations" not in job["metadata"]
     assert init_jobs("", "--is-upgrade") == init_jobs("init=false") == []
     assert init_jobs("init=true", "--is-upgrade")
+
+
+@pytest.mark.parametrize(("event", "said"), [("pre-install", "cluster init"), ("pre-rollback", "")])
+def test_the_job_of_the_first_revision_does_nothing_after_a_rollback(event, said, tmp_path):
+    pod, _ = (pod["spec"] for kind, pod in pods_in(rendered()) if kind == "Job")
+    (container,) = pod["containers"]
+    (hook,) = [
+        found
+        for found in of_kind(rendered(), "ConfigMap")
+        if event in found["metadata"]["annotations"]["helm.sh/hook"]
+    ]
+    assert hook["metadata"]["name"] == container["envFrom"][0]["configMapRef"]["name"]
+    (tmp_path / "aegis").write_text("#!/bin/sh\necho $1 $2\n")
+    (tmp_path / "aegis").chmod(0o755)
+    variables = hook["data"] | {"PATH": f"{tmp_path}:{os.defpath}"}
+    assert subprocess.check_output(container["command"], env=variables, text=True).strip() == said
 
 
 @pytest.mark.parametrize("release", ["x" * 53, "1.2", "true"])

@@ -29,11 +29,23 @@ def run(module, *arguments):
     return output
 
 
+def report_of(machine, *options):
+    run("chaos.kubernetes", machine, *options)
+    report = json.loads((machine / "report.json").read_text())
+    shutil.rmtree(machine)
+    return report
+
+
+@needs_kubernetes
+def test_the_previous_release_is_upgraded_rolled_back_and_upgraded_again(tmp_path):
+    report = report_of(tmp_path / "machine", "--upgrade")
+    assert report["problems"] == []
+    assert set(report["pauses"]["finalize"]) == {"native", "kafka", "outside"}
+
+
 @needs_kubernetes
 def test_a_release_loses_nothing_through_updates_scaling_and_lost_pods(tmp_path):
-    run("chaos.kubernetes", tmp_path / "machine")
-    report = json.loads((tmp_path / "machine/report.json").read_text())
-    shutil.rmtree(tmp_path / "machine")
+    report = report_of(tmp_path / "machine")
     assert report["problems"] == []
     pauses = report["pauses"]["rolling_update"]
     assert set(pauses) == {"native", "kafka", "outside"}

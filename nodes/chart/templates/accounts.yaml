@@ -8,26 +8,20 @@ metadata:
   {{- end }}
 automountServiceAccountToken: false
 {{- if .Values.decommissionOnScaleDown }}
-{{- /* Helm runs the shrink hook before it creates ordinary resources, so its account is a hook too.
-A rollback to the chart of release 0.6 needs the ordinary one. */}}
+{{- /* Helm runs the shrink hook before it creates ordinary resources, so its account is a hook too. */}}
 {{- $hook := dict "helm.sh/hook" "pre-upgrade,pre-rollback" "helm.sh/hook-weight" "-1" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
-{{- range $suffix, $annotations := dict "-shrink" dict "-shrink-hook" $hook }}
 ---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  {{- include "aegis.metadata" (list $ $suffix) | nindent 2 }}
-  {{- with $annotations }}
-  annotations: {{ toJson . }}
-  {{- end }}
+  {{- include "aegis.metadata" (list . "-shrink-hook") | nindent 2 }}
+  annotations: {{ toJson $hook }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  {{- include "aegis.metadata" (list $ $suffix) | nindent 2 }}
-  {{- with $annotations }}
-  annotations: {{ toJson . }}
-  {{- end }}
+  {{- include "aegis.metadata" (list . "-shrink-hook") | nindent 2 }}
+  annotations: {{ toJson $hook }}
 rules:
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get]}
   - apiGroups: [""]
@@ -38,14 +32,11 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  {{- include "aegis.metadata" (list $ $suffix) | nindent 2 }}
-  {{- with $annotations }}
-  annotations: {{ toJson . }}
-  {{- end }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}{{ $suffix }}}
+  {{- include "aegis.metadata" (list . "-shrink-hook") | nindent 2 }}
+  annotations: {{ toJson $hook }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-shrink-hook}
 subjects:
-  - {kind: ServiceAccount, name: {{ $name }}{{ $suffix }}, namespace: {{ quote $.Release.Namespace }}}
-{{- end }}
+  - {kind: ServiceAccount, name: {{ $name }}-shrink-hook, namespace: {{ quote .Release.Namespace }}}
 {{- end }}
 {{- if .Values.spread.readZoneFromNode }}
 {{- $role := printf "%s:%s:zone" .Release.Namespace $name | quote }}

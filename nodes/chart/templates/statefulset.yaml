@@ -12,7 +12,11 @@
 {{- fail (printf "settings.%s cannot be changed: the chart sets it." $key) }}
 {{- end }}
 {{- end }}
-{{- $settings := dict "bind" "0.0.0.0" "shards" "auto" "log_to_stderr" true "log_format" "json" "http_metrics" "0.0.0.0:9100" "rack" "$(POD_ZONE)" "leader_return" "60s" "without_login" "http_metrics" }}
+{{- $settings := dict "bind" "0.0.0.0" "shards" "auto" "log_to_stderr" true "log_format" "json" "http_metrics" "0.0.0.0:9100" "rack" "$(POD_ZONE)" "leader_return" "60s" }}
+{{- /* The scraper has no login, and the alerts need the metrics of topics and consumers. */}}
+{{- if or .Values.prometheus.podMonitor .Values.prometheus.rules }}
+{{- $_ = set $settings "without_login" "http_metrics" }}
+{{- end }}
 {{- if include "aegis.hasTls" . }}
 {{- $_ = merge $settings (dict "tls__certificate" "/etc/aegis/tls/tls.crt" "tls__key" "/etc/aegis/tls/tls.key") }}
 {{- end }}
