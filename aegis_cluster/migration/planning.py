@@ -11,7 +11,7 @@ from aegis_cluster.errors import ConfigError, InvalidTopic
 from aegis_cluster.ids import SCHEMAS_TOPIC
 from aegis_cluster.kafka.admin import config_values
 from aegis_cluster.kafka.admin.topic_settings import DEFAULTS, changes_for
-from aegis_cluster.limits import MESSAGE_BYTES_MAX
+from aegis_cluster.limits import DEFAULT_REPLICATION, MESSAGE_BYTES_MAX
 from aegis_cluster.wire.descriptions import settings_with
 from aegis_cluster.wire.kafka_configs import SEGMENT_SIZE
 from aegis_cluster.wire.topic_rules import check_counts, check_topic_name
@@ -75,7 +75,8 @@ def plan_existing(source: SourceTopic, local: TopicInfo) -> TopicPlan:
 def plan_new(
     source: SourceTopic, configs: Mapping[str, SourceConfig], nodes: int, options: ImportOptions
 ) -> TopicPlan:
-    plan = TopicPlan(source, "new", replicas=min(source.replicas, nodes))
+    # One replica is Kafka's default and all that a single broker allows, so it is seldom a choice.
+    plan = TopicPlan(source, "new", replicas=min(max(source.replicas, DEFAULT_REPLICATION), nodes))
     name = source.name
     try:
         check_topic_name(name)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.scan import scan
-from aegis_cluster.limits import MIB
+from aegis_cluster.limits import DEFAULT_REPLICATION, MIB
 from aegis_cluster.wire.descriptions import settings_to_fields
 from aegis_cluster.wire.messages.records import ImportBatches, ImportedTo
 from aegis_cluster.wire.restored_batches import BATCHES_MAX
@@ -36,8 +36,10 @@ async def create_copy(cluster: ClusterClient, plan: TopicPlan) -> TopicInfo:
     deadline = cluster.deadline_in(REQUEST_S)
     if plan.state == "new":
         settings = settings_to_fields(plan.settings)
+        # Without a replication factor, a topic gains replicas as the cluster grows.
+        replicas = plan.replicas if plan.replicas > DEFAULT_REPLICATION else None
         index = await cluster.request_creation(
-            source.name, source.partitions, plan.replicas, settings, deadline, source.token
+            source.name, source.partitions, replicas, settings, deadline, source.token
         )
         await cluster.await_metadata([source.name], deadline, index)
     elif len(cluster.metadata.topic(source.name).partitions) < source.partitions:

@@ -8,6 +8,7 @@ import pytest
 from aegis_cluster.basics.concurrency.tasks import background_tasks
 from aegis_cluster.client.connection.leaders import ask_partition
 from aegis_cluster.client.message import now_ms
+from aegis_cluster.cluster import controller
 from aegis_cluster.errors import (
     InvalidBatch,
     InvalidTopic,
@@ -42,6 +43,32 @@ async def test_an_import_resumes_at_the_end_of_the_copy(move):
     assert await move.start_of() == 4
     await move.cut_over()
     assert (await move.engine.publish("orders", "new")).offset == log.end
+
+
+@pytest.mark.parametrize(
+    ("nodes", "in_kafka", "here"), [(3, 1, 3), (1, 3, 1), (5, 5, 5), (4, 5, 4)]
+)
+@moving
+async def test_a_copy_has_at_least_the_default_number_of_replicas(
+    move, nodes, in_kafka, here, monkeypatch
+):
+    listed = await move.kafka.topics()
+
+    async def topics(_names=None):
+        return {name: topic._replace(replicas=in_kafka) for name, topic in listed.items()}
+
+    def create_topic(*args, create=controller.create_topic, **options):
+        created.append(create(*args, **options))
+        return created[-1]
+
+    created = []
+    await move.engine.create_topic("waits-for-all-nodes", replication_factor=nodes)
+    monkeypatch.setattr(move.kafka, "topics", topics)
+    monkeypatch.setattr(controller, "create_topic", create_topic)
+    assert (await preview(move.engine, move.kafka, ImportOptions())).topics[0].replicas == here
+    await move.copy()
+    assert move.engine.cluster.metadata.topic("orders").replication_factor == here
+    assert any(it.is_following for it in created if it.info.name == "orders") == (nodes == 1)
 
 
 @pytest.mark.parametrize("call", ["configs", "bounds", "acls"])
