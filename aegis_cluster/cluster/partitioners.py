@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster.basics.topic_roles import IMPORT_TOKEN
+from aegis_cluster import versions
+from aegis_cluster.basics.topic_roles import IMPORT_TOKEN, USER, is_changelog
 from aegis_cluster.cluster.metadata import AlterTopic
 from aegis_cluster.errors import InvalidTopic
 from aegis_cluster.wire.partitioner import AUTO, MURMUR2, PARTITIONERS, best_partitioner
@@ -47,6 +49,8 @@ def fix(table: MetadataTable, seen: TopicInfo, samples: Sequence[KeySample]) -> 
             raise _unknown_placement(info, "follow no single partitioner, or not the topic's")
         if is_hidden and settings.partitioner == AUTO:
             raise _unknown_placement(info, "are all in remote storage")
+    if _is_guess(table, info, samples):
+        raise _unknown_placement(info, "were written by Kafka clients while it had one partition")
     found = found or settings.placed_by
     key_check = settings.key_check
     if key_check == AUTO:
@@ -62,14 +66,52 @@ def given_before_growth(info: TopicInfo, wanted: TopicSettings) -> list[Command]
     return [AlterTopic(info.name, replace(info.settings, partitioner=wanted.partitioner))]
 
 
+def is_sought_before_growth(table: MetadataTable, info: TopicInfo) -> bool:
+    is_supported = versions.supports_feature(versions.PARTITIONERS, table.release)
+    is_single = len(info.partitions) == 1 and info.role is USER and is_supported
+    return info.settings.partitioner == AUTO and (
+        is_single or info.awaits_partitioner(table.release)
+    )
+
+
 def found_before_growth(
     table: MetadataTable, info: TopicInfo, samples: Sequence[KeySample]
 ) -> list[Command]:
-    """Name the partitioner by which processors move their state, unless that is the usual one."""
+    """Name the partitioner by which processors move their state, unless that is the usual one.
+
+    Raises `InvalidTopic` if native producers or processors depend on one that is not known.
+    """
+    if _is_guess(table, info, samples) and (
+        any(sample.has_native for sample in samples) or _has_state(table, info)
+    ):
+        raise InvalidTopic(
+            f"Topic {info.name!r} cannot grow yet. Its native producers or processors must place"
+            " keys as its Kafka producers do, which a single partition does not show. First run"
+            f" `aegis topic alter {info.name} --partitioner crc32` for librdkafka's default, fnv1a"
+            " for Sarama's, or murmur2 for that of the other clients.",
+            topic=info.name,
+        )
     found = _found(table, info, samples)
     if info.settings.partitioner != AUTO or found in (None, MURMUR2):
         return []
     return [AlterTopic(info.name, replace(info.settings, partitioner=found or AUTO))]
+
+
+def _is_guess(table: MetadataTable, info: TopicInfo, samples: Sequence[KeySample]) -> bool:
+    """Whether Kafka clients write keys, and several partitioners fit what they have written."""
+    keys, explained = _total(samples)
+    return (
+        info.settings.partitioner == AUTO
+        and _may_have_kafkas_keys(table, info)
+        and any(sample.has_unplaced for sample in samples)
+        and sum(count == keys for count in explained.values()) > 1
+    )
+
+
+def _has_state(table: MetadataTable, info: TopicInfo) -> bool:
+    """Whether a processor keeps state by the partitions of this topic."""
+    name = re.compile(rf"(.+\.)?{re.escape(info.name)}\.changelog(-\d+)?")
+    return any(name.fullmatch(it.name) and is_changelog(it) for it in table.topics.values())
 
 
 def _found(table: MetadataTable, info: TopicInfo, samples: Sequence[KeySample]) -> str | None:

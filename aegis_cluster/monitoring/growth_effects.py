@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from aegis_cluster import versions
 from aegis_cluster.client.admin.status import take_status_snapshot
 from aegis_cluster.client.connection.coordinators import list_groups
 from aegis_cluster.client.read.many_groups import describe_all
-from aegis_cluster.errors import AegisError, InvalidTopic, SubscriptionNotFound
+from aegis_cluster.errors import AegisError, SubscriptionNotFound
 from aegis_cluster.stream.admin.readers import affected_processors
-from aegis_cluster.wire.partitioner import AUTO
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
@@ -39,29 +37,6 @@ async def effects_of_growth(engine: StreamingEngine, topic: str, count: int) -> 
         except AegisError as error:
             effects.append(f"The {what} of {topic} are not known: {error}")
     return effects
-
-
-async def require_partitioner(engine: StreamingEngine, topic: str) -> None:
-    """Raise `InvalidTopic` if processors would move state by a guess. The keys in a single
-    partition do not show how Kafka's clients will place them."""
-    metadata = engine.cluster.metadata
-    info = metadata.topic(topic)
-    if len(info.partitions) > 1 or info.settings.partitioner != AUTO:
-        return
-    if not versions.supports_feature(versions.PARTITIONERS, metadata.release):
-        return
-    try:
-        processors = await affected_processors(engine, topic)
-        names = ", ".join(it.application_id for it in processors if it.moves_state)
-        is_guess = names and await _writers(engine, topic)
-    except AegisError:
-        return  # `effects_of_growth` says that they are not known
-    if is_guess:
-        raise InvalidTopic(
-            f"The state of {names} has to move to where the Kafka producers of {topic} will put its"
-            " keys. Add `--partitioner crc32` for librdkafka's default, `fnv1a` for Sarama's, or"
-            " `murmur2` for that of the others."
-        )
 
 
 async def _groups(engine: StreamingEngine, topic: str, count: int) -> list[str]:

@@ -4,22 +4,23 @@ import pytest
 
 from aegis_cluster import Background, sync, versions
 from aegis_cluster.client.publish.many import PartitionedMessage
-from aegis_cluster.cluster import growth
+from aegis_cluster.cluster import growth, partitioners
 from aegis_cluster.errors import InvalidTopic
-from aegis_cluster.monitoring import growth_effects
-from aegis_cluster.monitoring.growth_effects import require_partitioner
 from aegis_cluster.stream import Count, StreamProcessor
 from aegis_cluster.wire.partitioner import PARTITIONERS, partition_for
 from tests.growth.rig import KEYS, TOPIC, described, in_cluster, read_all, round_of
 
 
-async def write_as(engine, partitioner, count=2, keys=KEYS):
+def placed_by(partitioner, count, keys):
     """Name the partitions, as Kafka's clients do."""
-    placed = [
+    return [
         PartitionedMessage(key, "old", partition=partition_for(key.encode(), count, partitioner))
         for key in keys
     ]
-    await engine.publish_many(TOPIC, placed)
+
+
+async def write_as(engine, partitioner, count=2, keys=KEYS):
+    await engine.publish_many(TOPIC, placed_by(partitioner, count, keys))
 
 
 async def choice(engine):
@@ -119,21 +120,64 @@ def test_a_silent_partition_stops_no_first_write_to_the_others():
     in_cluster(work, replication_factor=1)
 
 
-def test_one_partition_of_kafkas_producers_does_not_show_where_state_has_to_move(monkeypatch):
-    async def kafka_writers(*_):
-        return ["Kafka producers have written here."]
+async def write_as_librdkafka(engine, count):
+    async with engine.producer(idempotent=False) as producer:
+        placed = placed_by("crc32", count, KEYS)
+        await producer._publish_many("clicks", placed, None, engine.deadline(None))
 
+
+@pytest.fixture
+def with_kafka(monkeypatch):
+    monkeypatch.setattr(partitioners, "_serves_kafka", lambda _: True)
+
+
+@pytest.mark.usefixtures("with_kafka")
+@pytest.mark.parametrize("user", ["producer", "processor"])
+def test_one_partition_of_kafkas_producers_grows_only_with_a_partitioner_for_native_code(user):
     async def work(_, engine):
         await engine.create_topic("clicks")
         await engine.create_topic("counted")
-        processor = StreamProcessor(engine, "counter")
-        processor.source("clicks").aggregate(Count(), name="counts").sink("counted")
-        async with Background(engine, processor):
-            await require_partitioner(engine, "clicks")
-            monkeypatch.setattr(growth_effects, "_writers", kafka_writers)
-            with pytest.raises(InvalidTopic, match="Add `--partitioner crc32`"):
-                await require_partitioner(engine, "clicks")
+        await write_as_librdkafka(engine, 1)
+        if user == "producer":
+            await engine.publish("clicks", "new", key="k")
+        else:
+            processor = StreamProcessor(engine, "counter")
+            processor.source("clicks").aggregate(Count(), name="counts").sink("counted")
+            async with Background(engine, processor):
+                pass
+        with pytest.raises(InvalidTopic, match="--partitioner crc32"):
+            await engine.alter_topic("clicks", partitions=3)
+        await engine.alter_topic("clicks", partitions=3, partitioner="crc32")
 
+    in_cluster(work, nodes=1)
+
+
+@pytest.mark.usefixtures("with_kafka")
+def test_a_native_producer_does_not_guess_where_kafkas_keys_go_after_one_partition():
+    async def work(_, engine):
+        await engine.create_topic("clicks")
+        await write_as_librdkafka(engine, 1)
+        await engine.alter_topic("clicks", partitions=3)
+        with pytest.raises(InvalidTopic, match="while it had one partition"):
+            await engine.publish("clicks", "new", key="k")
+        await write_as_librdkafka(engine, 3)
+        await engine.publish("clicks", "new", key="k")
+        assert (await described(engine, "clicks")).settings.partitioner == "crc32"
+
+    in_cluster(work, nodes=1)
+
+
+@pytest.mark.parametrize(("serves_kafka", "idempotent"), [(True, True), (False, False)])
+def test_one_partition_of_native_producers_grows_freely(serves_kafka, idempotent, monkeypatch):
+    async def work(_, engine):
+        await engine.create_topic("clicks")
+        async with engine.producer(idempotent=idempotent) as producer:
+            await producer.send("clicks", "old", key="k")
+        await engine.alter_topic("clicks", partitions=3)
+        await engine.publish("clicks", "new", key="k")
+        assert (await described(engine, "clicks")).settings.partitioner == "murmur2"
+
+    monkeypatch.setattr(partitioners, "_serves_kafka", lambda _: serves_kafka)
     in_cluster(work, nodes=1)
 
 

@@ -20,7 +20,6 @@ from aegis_cluster.cluster import growth, partitioners
 from aegis_cluster.errors import AegisError, NotLeader, NotReady
 from aegis_cluster.ids import METADATA_LOG
 from aegis_cluster.wire.messages.peers import FencePartitions
-from aegis_cluster.wire.partitioner import AUTO
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -95,10 +94,7 @@ class GrowthAttempts:
 
     def _start(self, topic: TopicInfo, target: int, waiters: list[Done]) -> None:
         attempt = topic.growth.attempts if topic.growth.target else 0
-        is_unknown = topic.settings.partitioner == AUTO
-        samples = (
-            not attempt and is_unknown and topic.awaits_partitioner(self._env.metadata.release)
-        )
+        samples = not attempt and partitioners.is_sought_before_growth(self._env.metadata, topic)
         deadline_ms = self._env.now_ms + ROUND_MS
         current = _Round(topic, deadline_ms, attempt, samples, target=target, waiters=waiters)
         self._rounds[topic.name] = current

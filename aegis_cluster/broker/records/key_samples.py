@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
+from aegis_cluster.basics.topic_roles import IMPORT_TOKEN
 from aegis_cluster.errors import NotReady
 from aegis_cluster.ids import LogIndex
 from aegis_cluster.limits import KIB, MIB
@@ -39,15 +40,25 @@ def sample_keys(
     has_remote = start < partition.local_start_offset
     # By key, the numbers of partitions among which its producer may have chosen.
     found: dict[bytes, list[int]] = {}
+    has_kafka_writers = "kafka" in partition.unfenced_writers or topic.token.startswith(
+        IMPORT_TOKEN
+    )
+    has_unplaced = False
 
     def read() -> ReadResult:
+        nonlocal has_unplaced
         end, step, size = last, 1, 0
         while True:
             begin = LogIndex(max(first, end - step + 1))
             run = log.read(begin, end, RUN_BYTES)
-            for offset, key in _keys_in(run):
+            for offset, key, is_idempotent in _keys_in(run):
                 counts = topic.partition_counts[: topic.growth.generation_of(number, offset) + 1]
-                if offset >= start and len(found) < KEYS_MAX and (number or 1 not in counts):
+                if offset < start:
+                    continue
+                if not number and 1 in counts:
+                    # Native producers are idempotent by default, and librdkafka's are not.
+                    has_unplaced |= has_kafka_writers or not is_idempotent
+                elif len(found) < KEYS_MAX:
                     found.setdefault(key, counts)
             end, step, size = LogIndex(begin - 1), 2 * step, size + len(run.data)
             if end < first or size >= BYTES_MAX or len(found) == KEYS_MAX:
@@ -61,7 +72,7 @@ def sample_keys(
             name: sum(any(hashed(key) % n == number for n in ns) for key, ns in found.items())
             for name, hashed in PARTITIONERS.items()
         }
-        done(KeySample(len(found), explained, has_remote))
+        done(KeySample(len(found), explained, has_remote, has_unplaced, partition.has_native_keys))
 
     if partition.local_start_offset >= partition.high_watermark or last < first:
         done(KeySample(0, {}, has_remote))
@@ -69,11 +80,11 @@ def sample_keys(
         partition.integrity.read_in_thread(read, answer)
 
 
-def _keys_in(run: ReadResult) -> Iterator[tuple[int, bytes]]:
+def _keys_in(run: ReadResult) -> Iterator[tuple[int, bytes, bool]]:
     """librdkafka places an empty key at random, so it says nothing."""
     for position, frame in iter_frames(run.data):
         batch = frame_payload(run.data, frame, position)
-        if frame.kind is FrameKind.DATA and not batch_header(batch).is_control:
+        if frame.kind is FrameKind.DATA and not (header := batch_header(batch)).is_control:
             columns = decode_columns(bytes(batch))
             pairs = zip(columns.offsets, columns.keys, strict=True)
-            yield from ((offset, key) for offset, key in pairs if key)
+            yield from ((offset, key, header.producer_id >= 0) for offset, key in pairs if key)

@@ -259,6 +259,7 @@ class Produce:
         if full_at is not None and full_at == self._settings(partition).retention_bytes:
             raise topic_full_error(partition.name.topic)
         if hashed_by := items[slot].hashed_by:
+            partition.has_native_keys = True
             check_partition_count(partition, self._env.topic_of(partition.log_id), hashed_by)
 
     def _settings(self, partition: Partition) -> TopicSettings:

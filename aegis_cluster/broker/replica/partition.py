@@ -189,6 +189,7 @@ class Partition:
         self.highest_requested_offset = 0
         self.unfenced_writers: dict[str, int] = {}
         """When each kind of client that a growth cannot stop has last written here."""
+        self.has_native_keys = False
         self._frames = PendingFrames(log, self.time)
         self._waiters = Waiters()
         self._offers = SnapshotOffers(replica, log, send)

@@ -181,7 +181,7 @@ async def alter(
         raise click.UsageError("Name a setting to change, for example --retention 1d.")
     if dry_run:
         await _check_change(engine, name, config)
-    effects = await _effects(engine, name, config.partitions, config.partitioner)
+    effects = await _effects(engine, name, config.partitions)
     note(*effects)
     if (dry_run or not yes) and (lost := await losses.of_altering(engine, name, config)):
         sentences = " ".join([await losses.contents_of(engine, name), *lost])
@@ -211,10 +211,8 @@ async def _check_change(engine: StreamingEngine, name: str, config: TopicConfig)
     check_partitions(info, partitions, is_importing=info.settings.is_importing)
 
 
-async def _effects(
-    engine: StreamingEngine, name: str, partitions: int | None, partitioner: str | None
-) -> list[str]:
-    from aegis_cluster.monitoring.growth_effects import effects_of_growth, require_partitioner
+async def _effects(engine: StreamingEngine, name: str, partitions: int | None) -> list[str]:
+    from aegis_cluster.monitoring.growth_effects import effects_of_growth
 
     if partitions is None:
         return []
@@ -222,8 +220,6 @@ async def _effects(
     info = engine.cluster.metadata.topics.get(name)
     if info is None or info.settings.kind != TOPIC_KIND or partitions <= len(info.partitions):
         return []
-    if partitioner is None:
-        await require_partitioner(engine, name)
     return await effects_of_growth(engine, name, partitions)
 
 

@@ -130,11 +130,15 @@ class KeySample(Message):
 
     explained: by partitioner, how many of them it puts there.
     has_remote: there are older records in remote storage, which were not read.
+    has_unplaced: Kafka clients wrote keys while the topic had one partition. Those show nothing.
+    has_native: native clients have written keys since this replica was opened.
     """
 
     keys: Number
     explained: dict[str, Number]
     has_remote: bool
+    has_unplaced: bool = False
+    has_native: bool = False
 
 
 class KeysDropped(Message):
