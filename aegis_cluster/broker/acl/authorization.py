@@ -37,7 +37,7 @@ from aegis_cluster.broker.network.clients import UNKNOWN
 from aegis_cluster.broker.network.exchange import error_result
 from aegis_cluster.errors import Forbidden, InvalidBatch, NotReady, PeerViolation, TopicExists
 from aegis_cluster.ids import DELAYED_TOPIC, LogId
-from aegis_cluster.security.acl.authorizer import AccessResult, AuditEvent
+from aegis_cluster.security.acl.authorizer import AccessResult, AuditEvent, Authorizer
 from aegis_cluster.security.acl.implied import decide_implied
 from aegis_cluster.security.acl.model import (
     ADMINISTER,
@@ -49,6 +49,7 @@ from aegis_cluster.security.acl.model import (
     plain_host,
 )
 from aegis_cluster.security.acl.rules import decide
+from aegis_cluster.security.acl.table import Acls
 from aegis_cluster.security.key_owner import KeyOwner
 from aegis_cluster.wire.descriptions import settings_with
 from aegis_cluster.wire.messages.base import Results
@@ -75,6 +76,8 @@ _DELETE: Final = _READ._replace(operation=Operation.DELETE)
 _CONNECT: Final = Permission(Operation.ALL, Kind.CLUSTER)
 _AS_GATEWAY: Final = Permission(Operation.CLUSTER_ACTION, Kind.CLUSTER)
 _UNDECLARED: Final = RequestPermissions(for_gateways=True)
+_NO_GRANTS: Final = Acls(Mode.ENFORCE)
+_DENIES_ALL: Final = Authorizer(lambda: _NO_GRANTS)
 
 
 class Authorization:
@@ -173,8 +176,10 @@ class Authorization:
                 user=client.caller.user,
             )
         if table.acls.mode is Mode.OFF:
-            if self._metadata.is_fresh:  # otherwise it is a repair, which needs no controller
+            if self._metadata.is_fresh:
                 require_closed(self._env)
+            elif client.proof:
+                self._admit_without_rules(exchange, request, declared)
             return True
         if client.named is not None and client.caller is client.key_owner:
             self._refuse_impersonation(client.caller, request)
@@ -183,6 +188,17 @@ class Authorization:
             return self._admit_items(exchange, request, declared)
         self._follow(exchange, request, declared)
         return True
+
+    def _admit_without_rules(
+        self, exchange: Exchange, request: Request[Any], declared: RequestPermissions
+    ) -> None:
+        """Let a key look at a shard that cannot learn the ACLs, as a recovery must, but neither
+        see a name nor change anything."""
+        if declared.is_node_operation:
+            raise NotReady(not_caught_up(self._env))
+        if declared.reply_filter is not None:
+            visibility = Visibility(_DENIES_ALL, exchange.client.caller, self._env.metadata)
+            _then_edit(exchange, partial(_filtered, visibility, request, declared.reply_filter))
 
     def _check_request(
         self, client: Client, request: Request[Any], declared: RequestPermissions
@@ -381,9 +397,7 @@ class Authorization:
         table = self._env.metadata
         if table.acls.mode is not Mode.ENFORCE:
             return fields
-        reply = convert(request.reply(), _plain(fields))
-        reply_filter(Visibility(self._authorizer, caller, table), reply)
-        return list(reply)
+        return _filtered(Visibility(self._authorizer, caller, table), request, reply_filter, fields)
 
     def _report_dead_letter(self, caller: Caller, fields: list[Any]) -> list[Any]:
         """Report a missing ACL now that a worker would miss only after a job has failed."""
@@ -409,6 +423,14 @@ class Authorization:
                     AuditEvent(client.caller, *what, AccessResult.DONE, None, detail, listener)
                 )
         return fields
+
+
+def _filtered(
+    visibility: Visibility, request: Request[Any], reply_filter: ReplyFilter, fields: list[Any]
+) -> list[Any]:
+    reply = convert(request.reply(), _plain(fields))
+    reply_filter(visibility, reply)
+    return list(reply)
 
 
 def _plain(fields: list[Any]) -> Any:

@@ -443,7 +443,9 @@ REQUEST_PERMISSIONS: Final[dict[type[Request[Any]], RequestPermissions]] = {
     moves.Reassign: _NODE_CHANGE,
     moves.LimitMoves: _NODE_CHANGE,
     moves.ElectPreferred: _NODE_CHANGE,
-    recovery.AskInventory: RequestPermissions(_ADMINISTER, is_for_repair=True),
+    recovery.AskInventory: RequestPermissions(
+        _ADMINISTER, reply_filter=reply_filters.inventory, is_for_repair=True
+    ),
     recovery.RecoverLogs: _ADMIN_CHANGE._replace(is_for_repair=True),
     backups.PinLogs: _AS_CLUSTER,
     backups.HoldLogs: _AS_CLUSTER,

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
         delayed,
         erasure,
         records,
+        recovery,
         subscription_admin,
         subscriptions,
         transactions,
@@ -157,6 +158,13 @@ def status(visibility: Visibility, reply: records.Status) -> None:
         reply.hidden = [(row.log_id, [node for node, _ in row.replicas]) for row in placed]
     if not visibility.sees(Kind.CLUSTER):
         reply.identity |= {"scrub": None, "machine": None, "tables": None, "remote_storage": None}
+
+
+def inventory(visibility: Visibility, reply: recovery.ShardInventory) -> None:
+    """A recovery needs only the ids of the logs."""
+    for row in reply.replicas:
+        if not visibility.topic(row.topic):
+            row.topic = HIDDEN_TOPIC
 
 
 def view(visibility: Visibility, reply: records.View) -> None:

@@ -8,11 +8,13 @@ from contextlib import suppress
 import msgspec
 import pytest
 
+from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.client.admin import moves
 from aegis_cluster.client.admin.status import cluster_status
+from aegis_cluster.client.connection.cluster import ClusterClient
 from aegis_cluster.client.connection.coordinators import ask_coordinator, list_groups
 from aegis_cluster.client.read.many_groups import describe_all
-from aegis_cluster.errors import AegisError, Forbidden
+from aegis_cluster.errors import AegisError, Forbidden, NotReady
 from aegis_cluster.monitoring.explain import gather
 from aegis_cluster.testing.simulator.network import Network
 from aegis_cluster.wire.messages.groups import DescribeGroups
@@ -23,6 +25,8 @@ from aegis_cluster.wire.messages.hosted import (
     StoreMembers,
 )
 from aegis_cluster.wire.messages.moves import AskMoves, Assignment, Reassign
+from aegis_cluster.wire.messages.records import AskStatus, StepDown
+from aegis_cluster.wire.messages.recovery import AskInventory
 from aegis_cluster.wire.protocol import Api
 from tests.security.acl import native
 from tests.security.acl.cluster import allow, keyed
@@ -126,6 +130,33 @@ def test_no_reply_to_a_user_has_a_name_that_it_may_not_see(monkeypatch):
         cluster.finish(secret)
     assert len(received) > 200
     assert [part for part in received if SECRET.encode() in part] == []
+
+
+def test_a_shard_that_cannot_learn_the_acls_shows_no_name_and_obeys_no_key():
+    async def look():
+        client = ClusterClient([last])
+        try:
+            with pytest.raises(NotReady):
+                await client.ask(last, StepDown(), client.deadline_in(10))
+            asks = AskStatus(), AskInventory()
+            return [await client.ask(last, ask, client.deadline_in(10)) for ask in asks]
+        finally:
+            await client.close()
+
+    with keyed(nodes=4) as cluster:
+        cluster.topics(SECRET, replication_factor=4)
+        cluster.enforce()
+        cluster.sleep(20)
+        last = cluster.world.bootstrap.split(",")[-1]
+        for node in cluster.world.nodes:
+            node.kill()
+        cluster.world.nodes[-1].start()
+        cluster.sleep(10)
+        assert not cluster.shards[-1].table.topics
+        replies = cluster.finish(cluster.world.program("ann").start(look()))
+    for reply in replies:
+        assert HIDDEN_TOPIC in {row.topic for row in reply.replicas}
+        assert SECRET not in repr(reply)
 
 
 def test_the_list_of_groups_lacks_the_topics_of_a_share_group():
