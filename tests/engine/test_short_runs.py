@@ -90,6 +90,17 @@ def test_replaced_values_and_old_tombstones_are_removed_once(scripts):
     assert scripts.passes == []
 
 
+def test_the_tombstones_of_moved_keys_are_removed_with_their_values(scripts):
+    keys = [f"item-{number}" for number in range(8)]
+    scripts.run(publish("prices", *((key, "gone") for key in keys), cleanup="compact"))
+    scripts.run(lambda engine: engine.alter_topic("prices", partitions=2))
+    scripts.run(publish("prices", *((key, None) for key in keys)))
+    for _ in range(5):
+        left = scripts.run(publish("prices"))
+    assert left == []
+    assert not scripts.has(b"gone")
+
+
 def test_deleted_events_are_scavenged(scripts):
     async def delete(engine):
         store = EventStore(engine, partitions=1)

@@ -222,6 +222,13 @@ class Compaction:
             del self._overdue[0]
         return bool(self._overdue)
 
+    def add_overdue(self, partition: Partition, offset: RecordOffset) -> None:
+        """Let the stop that is under way compact a replica up to an offset."""
+        if self._overdue is not None and self._state(partition).wanted_to < offset:
+            self.wanted(partition, offset)
+            self._overdue.append(partition.log_id)
+            self.had_overdue = True
+
     def _is_overdue(self, log_id: LogId) -> bool:
         """Whether a process that had kept running would have made a pass by now."""
         partition = self._env.partitions.get(log_id)
@@ -242,8 +249,8 @@ class Compaction:
         below = _compactable_to(partition, state, settings)
         ends = (segment.header.before.offset for segment in partition.log.segments)
         due_ms = at_most(settings, COMPACTION_LAG_MS, WAITED_MS if settings.compacts else RARELY_MS)
-        return (
-            any(done_to < end <= below for end in ends) and age_from(partition, done_to) >= due_ms
+        return any(done_to < end <= below for end in ends) and (
+            done_to < state.wanted_to or age_from(partition, done_to) >= due_ms
         )
 
     def _is_settling(self, log_id: LogId) -> bool:

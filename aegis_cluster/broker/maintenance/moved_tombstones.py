@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.broker.transactions.leaders import LeaderCache
 from aegis_cluster.errors import AegisError
+from aegis_cluster.ids import RecordOffset
 from aegis_cluster.wire.batch import batch_header
 from aegis_cluster.wire.messages.base import read
 from aegis_cluster.wire.messages.peers import DropKeys, KeysDropped
@@ -51,6 +52,7 @@ class _Round:
     unsettled: dict[LogId, int] = field(default_factory=dict)
     is_asking: bool = False
     is_released: bool = False
+    is_committed: bool = False
 
 
 class MovedTombstoneExpiry:
@@ -61,7 +63,11 @@ class MovedTombstoneExpiry:
         self._compaction = compaction
         self._leaders = LeaderCache(env)
         self._rounds: dict[LogId, _Round] = {}
-        env.registry.register(peer_handlers={DropKeys: self._drop}, jobs=[(EVERY_MS, self._tick)])
+        env.registry.register(
+            peer_handlers={DropKeys: self._drop},
+            jobs=[(EVERY_MS, self._tick)],
+            overdue=self._catch_up,
+        )
 
     def _drop(self, exchange: Exchange, request: DropKeys) -> None:
         partition = self._env.leader(request.log)
@@ -85,6 +91,16 @@ class MovedTombstoneExpiry:
             if current is not None:
                 self._rounds[partition.log_id] = current
                 self._advance(current)
+
+    def _catch_up(self) -> bool:
+        """Finish the rounds at a stop, because the next run would begin them again. Returns whether
+        any is left."""
+        self._tick()
+        for current in self._rounds.values():
+            for log_id, end in current.unsettled.items():
+                if partition := self._env.partitions.get(log_id):
+                    self._compaction.add_overdue(partition, RecordOffset(end))
+        return not all(current.is_committed for current in self._rounds.values())
 
     def _is_over(self, current: _Round, found: MovedTombstones) -> bool:
         has_more = current.is_released and found.end > current.tombstones.end
@@ -139,12 +155,15 @@ class MovedTombstoneExpiry:
         def failed(_: AegisError) -> None:
             current.is_released = False
 
+        def committed() -> None:
+            current.is_committed = True
+
         try:
             index = _append(current.partition, KeyNote(current.tombstones.end))
         except AegisError:
             return  # the next tick tries again
         current.is_released = True
-        current.partition.on_commit(index, lambda: None, failed)
+        current.partition.on_commit(index, committed, failed)
 
 
 def _append(partition: Partition, note: KeyNote) -> LogIndex:
