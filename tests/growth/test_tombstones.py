@@ -10,7 +10,7 @@ from aegis_cluster.backup.create import create_backup
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.topic import TopicRestore
-from aegis_cluster.broker.maintenance import compaction
+from aegis_cluster.broker.maintenance import compaction, settling
 from aegis_cluster.storage.compaction import segments
 from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from aegis_cluster.wire.partitioner import partition_for
@@ -120,6 +120,26 @@ def test_a_backup_that_continues_an_earlier_one_brings_no_value_back():
             await TopicRestore(saved, TOPIC, f"t{number}", lambda *_: None).run(engine.cluster, 10)
             await check(engine, table, f"t{number}")
 
+    in_cluster(work, nodes=1, **COMPACTED)
+
+
+def test_a_backup_drops_a_value_whose_tombstone_has_gone_before_its_note(monkeypatch):
+    def timed(self, partition, settled, last, timed=settling.CompactionAgreement._timed):
+        return timed(self, partition, settled, last) if partition.name.partition >= 2 else settled
+
+    async def work(world, engine):
+        archive = MemoryArchive()
+        await engine.publish_many(TOPIC, round_of(0))
+        await asyncio.sleep(10)
+        await create_backup(engine.cluster, archive, timeout_s=10)
+        table = await grow_and_delete(engine)
+        await until_none_is_left(engine, table)
+        await create_backup(engine.cluster, archive, timeout_s=10)
+        saved = SavedCluster(Backup(archive))
+        await TopicRestore(saved, TOPIC, "restored", lambda *_: None).run(engine.cluster, 10)
+        await check(engine, table, "restored")
+
+    monkeypatch.setattr(settling.CompactionAgreement, "_timed", timed)
     in_cluster(work, nodes=1, **COMPACTED)
 
 
