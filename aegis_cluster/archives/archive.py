@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from aegis_cluster.errors import StorageFailed
 from aegis_cluster.host import owners, system
+from aegis_cluster.host.mounts import missing_mount_of
 from aegis_cluster.host.replacing import replacing
 
 if TYPE_CHECKING:
@@ -132,6 +133,8 @@ class Directory:
         check()
         path = self._path / name
         with self._explained("written"):
+            if point := missing_mount_of(self._path):
+                raise OSError(f"{point} is listed in /etc/fstab, but nothing is mounted there")
             _make_folder(path.parent)
             with replacing(path) as aside, open(aside, "xb", opener=_open_private) as file:
                 owners.give(aside)

@@ -11,7 +11,7 @@ import pytest
 
 from aegis_cluster.archives.location import open_archive
 from aegis_cluster.errors import ConfigError, StorageFailed
-from aegis_cluster.host import system
+from aegis_cluster.host import mounts, system
 from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 
 
@@ -62,6 +62,23 @@ def test_places_are_named_by_paths_and_urls(tmp_path, monkeypatch):
     for wrong in ("", "a\0", None, "file://"):
         with pytest.raises(ConfigError, match="no place for backups"):
             open_archive(wrong)
+
+
+@pytest.mark.parametrize("mounted", ["my disk", "my disk/shop"])
+def test_nothing_is_written_below_a_mount_point_without_its_file_system(
+    mounted, tmp_path, monkeypatch
+):
+    point = tmp_path / "my disk"
+    point.mkdir()
+    table = f"#/dev/a {tmp_path} ext4\n/dev/b none swap\n\nnas:/b {tmp_path}/my\\040disk nfs\n"
+    monkeypatch.setattr(mounts, "FSTAB", tmp_path / "fstab")
+    mounts.FSTAB.write_text(table)
+    with pytest.raises(StorageFailed, match="nothing is mounted there"):
+        open_archive(point / "shop").write("a/b", b"x")
+    assert not list(point.iterdir())
+    open_archive(tmp_path / "beside").write("a/b", b"x")
+    monkeypatch.setattr(mounts, "_mounts", lambda: {tmp_path / mounted: "nfs"})
+    open_archive(point / "shop").write("a/b", b"x")
 
 
 def test_a_file_is_synced_before_it_has_its_name_and_its_folders_after(tmp_path, monkeypatch):
