@@ -22,7 +22,7 @@ class SavedSecurity(NamedTuple):
     """The security settings that protected the cluster of a backup.
 
     had_keys: None if the backup does not say.
-    has_logins: it has users with passwords or tokens.
+    logins: the users that have a password or a token.
     local_administrator: one for whom a key pair can be made, and who may connect from this machine.
     credentials: the users that have a valid credential.
     has_anonymous: clients without a login had rights.
@@ -30,7 +30,7 @@ class SavedSecurity(NamedTuple):
 
     had_keys: bool | None
     enforces_acls: bool
-    has_logins: bool
+    logins: list[str]
     administrators: list[str]
     local_administrator: str | None
     credentials: list[str]
@@ -58,11 +58,11 @@ def security_of(table: MetadataTable, had_keys: bool | None) -> SavedSecurity:
         if decide(rules, Caller(user, LOCAL_HOST), ADMINISTER).is_allowed
     )
     enforces = table.acls.mode is Mode.ENFORCE
-    has_logins = bool(table.users or table.tokens)
+    logins = sorted({*table.users, *(token.user for token in table.tokens.values())})
     users = {user for key, user in table.issued_keys.items() if key not in table.revoked_keys}
     # Without any administrator in its ACLs, the new cluster makes `CLIENT` one.
     first = next(local, None if administrators else CLIENT)
     has_anonymous = rules.allows_something(ANONYMOUS)
     return SavedSecurity(
-        had_keys, enforces, has_logins, administrators, first, sorted(users), has_anonymous
+        had_keys, enforces, logins, administrators, first, sorted(users), has_anonymous
     )

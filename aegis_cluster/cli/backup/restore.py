@@ -278,6 +278,11 @@ def _about_security(
             " under the old secret, even if they were revoked after the backup. Revoke those again,"
             " by `aegis user remove`, or give the nodes a new secret."
         )
+    if old.logins:
+        yield (
+            f"Warning: the passwords and tokens of {', '.join(old.logins)} are restored. Repeat any"
+            " change or removal that was made after the backup."
+        )
     if old.enforces_acls:
         yield f"The administrators in its ACLs: {', '.join(old.administrators) or 'none'}."
     if restored.has_keys and not is_node:
@@ -292,11 +297,8 @@ def _about_security(
             "Copy the .pub files of your clients to nodes/keys/clients, and give them those in"
             " nodes/keys/peers."
         )
-    if old.has_logins and not is_node:
-        yield (
-            "Users and tokens are restored, but not the listeners: set up Kafka, HTTP and TLS in"
-            " ./nodes again."
-        )
+    if old.logins and not is_node:
+        yield ("Listeners are not restored: set up Kafka, HTTP and TLS in ./nodes again.")
 
 
 @contextmanager
