@@ -103,6 +103,8 @@ class ShardContext:
     """The factor that shrinks its caches and buffers under a memory limit; see `sizing`."""
     remote_storage: str = ""
     """The location of the cluster's remote storage; empty if the node has none."""
+    inode: int = 0
+    """That of the data directory."""
 
     def first_book(self) -> AddressBook:
         """Where the nodes are, as far as this one knows at its start."""

@@ -132,6 +132,7 @@ def open_shard(
         memory_share=config.memory_share,
         leader_return_ms=config.leader_return_ms,
         remote_storage=config.remote_storage or "",
+        inode=config.data.stat().st_ino,
     )
     stack.callback(sockets.close)
     limits = StoreLimits(

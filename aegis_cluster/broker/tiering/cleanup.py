@@ -5,13 +5,13 @@ will ever have recorded, and names are never used again. So what it finds unlist
 also if it is deposed meanwhile.
 
 The rule it protects: a cluster deletes only in the folder of its own id, and nothing of a log whose
-folder has objects from another history, as a clone with the same id would write.
+folder has objects from another history, as a clone with the same id would write. See also
+`marked_store`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.changes import ChangeCursor
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from aegis_cluster.archives.archive import Archive
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.remote_log import Writer
+    from aegis_cluster.broker.tiering.marked_store import MarkedStore
     from aegis_cluster.broker.tiering.store import RemoteStore
     from aegis_cluster.storage.objects.log_objects import Authorship, RemoteObject
 
@@ -155,11 +156,14 @@ class DeletedLogs:
             self._schedule.began(env.now_ms)
             existing = set(table.logs())
             next_log_id = table.next_log_id
-            job = partial(
-                delete_folders,
-                env.context.cluster_id,
-                lambda log_id: log_id < next_log_id and log_id not in existing,
-            )
+            cluster_id = env.context.cluster_id
+
+            def job(store: MarkedStore) -> None:
+                delete_folders(
+                    cluster_id, lambda it: it < next_log_id and it not in existing, store
+                )
+                store.renew_location()
+
             self._store.request("list and delete objects", job, self._done)
 
     def _done(self, result: AegisError | None) -> None:

@@ -5,12 +5,14 @@ The rule it protects: each request runs on a thread of its own, so nothing else 
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import logging
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
+from aegis_cluster import versions
 from aegis_cluster.basics.quantities import duration_text
 from aegis_cluster.broker.tiering.marked_store import MarkedStore
 from aegis_cluster.errors import (
@@ -27,6 +29,7 @@ from aegis_cluster.wire.messages.records import REMOTE_PROBLEM
 
 if TYPE_CHECKING:
     from aegis_cluster.archives.archive import Archive
+    from aegis_cluster.broker.context import ShardContext
     from aegis_cluster.broker.environment import Environment
     from aegis_cluster.broker.replica.integrity import RunInThread
     from aegis_cluster.broker.replica.partition import Partition
@@ -115,10 +118,12 @@ class RemoteStore:
         cluster_id = self._env.context.cluster_id
         is_marked = self.is_marked
         witnesses = [] if is_marked else self._witnesses()
+        has_marks = versions.supports_feature(versions.STORE_MARKS, self._env.metadata.release)
+        location = _location_of(self._env.context) if has_marks else ""
 
         def attempt() -> T | AegisError:
             try:
-                store = MarkedStore(access.open(), cluster_id, is_marked, witnesses)
+                store = MarkedStore(access.open(), cluster_id, is_marked, witnesses, location)
                 return store.proven(partial(job, store))
             except Corruption as error:
                 return error
@@ -194,6 +199,12 @@ class RemoteStore:
             waited = duration_text(waited_ms // 1_000 * 1_000)
             problems.append(problem(f"A request to {self} has had no answer for {waited}."))
         return problems
+
+
+def _location_of(context: ShardContext) -> str:
+    """A copy of a directory has another inode, and one of a whole disk has another address."""
+    where = f"{context.address} {context.inode}".encode()
+    return f"{context.me.incarnation}-{hashlib.blake2b(where, digest_size=8).hexdigest()}"
 
 
 def resume_at(point: LogPoint) -> list[Any]:

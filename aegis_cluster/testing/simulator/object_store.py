@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from aegis_cluster.archives.archive import ArchiveEntry, no_check
-from aegis_cluster.broker.tiering.marked_store import MARK
+from aegis_cluster.broker.tiering.marked_store import LOCATIONS, MARK
 from aegis_cluster.errors import StorageFailed
 from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
 from aegis_cluster.testing.simulator.scheduler import MS, SECOND
@@ -54,7 +54,7 @@ class ProxyPage(MemoryArchive):
 
 
 class SimulatedStore(MemoryArchive):
-    """See `Archive`. `files` has the objects, and `marks` the marks of clusters.
+    """See `Archive`. `files` has the objects, and `marks` the marks and locations of clusters.
 
     stand_in: answers in its place, as an empty mount point or a proxy's page does.
     """
@@ -78,6 +78,8 @@ class SimulatedStore(MemoryArchive):
         return 1 + self._rng.randrange(STALL_US_MAX if stalls else self.latency_us)
 
     def entries(self, folder: str) -> Iterator[ArchiveEntry]:
+        if folder.endswith(LOCATIONS):
+            return self.marks.entries(folder)
         self._receive("list")
         return self._answering.entries(folder)
 
@@ -95,6 +97,9 @@ class SimulatedStore(MemoryArchive):
     def write(
         self, name: str, data: bytes | bytearray, check: Callable[[], None] = no_check
     ) -> None:
+        if f"/{LOCATIONS}/" in name:
+            self.marks.write(name, data)
+            return
         self._receive("write")
         if name.endswith(MARK):
             (self.stand_in or self.marks).write(name, data)
@@ -104,6 +109,9 @@ class SimulatedStore(MemoryArchive):
         self._change(partial(self._answering.write, name, stored))
 
     def delete(self, *names: str, check: Callable[[], None] = no_check) -> None:
+        if names and f"/{LOCATIONS}/" in names[0]:
+            self.marks.delete(*names)
+            return
         self._receive("delete")
         self._change(partial(self._answering.delete, *names))
 

@@ -4,7 +4,7 @@ import pytest
 
 from aegis_cluster import versions
 from aegis_cluster.archives.location import open_archive
-from aegis_cluster.broker.tiering.marked_store import MARK, MarkedStore
+from aegis_cluster.broker.tiering.marked_store import LOCATION_KEPT_S, LOCATIONS, MARK, MarkedStore
 from aegis_cluster.broker.tiering.store import read_range
 from aegis_cluster.errors import CorruptLog, StorageFailed
 from aegis_cluster.testing.simulator.memory_archive import MemoryArchive
@@ -47,6 +47,38 @@ def test_the_store_of_another_cluster_is_an_outage_until_the_advice_is_followed(
     assert refused.value.details["advice"].endswith("with the text mine.")
     archive.write(f"mine/{MARK}", b"mine")
     MarkedStore(archive, "mine", True).confirm()
+
+
+def test_nothing_is_deleted_while_a_disk_is_in_two_locations():
+    archive = MemoryArchive()
+    MarkedStore(archive, "c", False).write("c/1/old", b"old")
+    original, peer, copy = (MarkedStore(archive, "c", True, (), at) for at in ("a-1", "b-1", "a-2"))
+    original.renew_location()
+    peer.delete("c/1/none")
+    for store in (copy, peer, original):
+        with pytest.raises(StorageFailed, match="a copy of this cluster"):
+            store.delete("c/1/old")
+    assert "c/1/old" in archive.files
+    gone = f"c/{LOCATIONS}/a-1"
+    archive.files[gone] = b"", archive.files[gone][1] - LOCATION_KEPT_S - 1
+    copy.delete("c/1/old")
+    assert not {"c/1/old", gone} & archive.files.keys()
+
+
+def test_a_copy_at_other_addresses_deletes_no_topic_of_its_original(cluster):
+    def locations():
+        return [name for name in cluster.store.marks.files if LOCATIONS in name]
+
+    cluster.fill(5)
+    cluster.wait_until(lambda: len(locations()) == len(cluster.world.nodes), "all have a file")
+    files = cluster.store.marks.files
+    files[f"{locations()[0]}0"] = files[locations()[0]]
+    objects = set(cluster.store.files)
+    cluster.engine.delete_topic(TOPIC)
+    cluster.wait_until(lambda: "a copy of this cluster" in cluster.problems(), "it is reported")
+    assert objects <= cluster.store.files.keys()
+    cluster.store.marks.delete(*locations())
+    cluster.wait_until(lambda: not objects & cluster.store.files.keys(), "the remedy works")
 
 
 @pytest.mark.usefixtures("quiet")

@@ -14,7 +14,7 @@ import confluent_kafka
 import pytest
 
 from aegis_cluster import StreamingEngine
-from aegis_cluster.broker.tiering.marked_store import MARK
+from aegis_cluster.broker.tiering.marked_store import LOCATIONS, MARK
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from aegis_cluster.node.local_cluster.node_files import bootstrap_of
 from aegis_cluster.stream import Count, StreamProcessor, Sum
@@ -223,6 +223,7 @@ def test_all_history_is_read_back_from_small_disks(shop, store, size, tmp_path):
 
     def objects():
         folders = os.walk(store.bucket)  # unlike `rglob`, it skips what is deleted meanwhile
-        return [os.path.basename(path) for path, _, files in folders if "xl.meta" in files]
+        paths = (path for path, _, files in folders if "xl.meta" in files)
+        return [os.path.basename(path) for path in paths if f"/{LOCATIONS}/" not in path]
 
     wait_until(lambda: objects() == [MARK], "its objects are deleted")
