@@ -6,7 +6,7 @@ it opens it. An upgraded cluster can go back to the previous release until someb
 cluster finalize`, so a newer format is written only if `supports_feature` allows it.
 
 Data without a version of its own, such as the state of stream processors, only gets additions
-(`FormatFeature`). docs/internals/design/backups.md#releases has the reasons for these rules.
+(`FormatFeature`). docs/internals/design/replication.md#releases has the reasons for these rules.
 """
 
 from __future__ import annotations

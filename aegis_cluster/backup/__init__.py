@@ -1,1 +1,1 @@
-"""Cluster backups, in a directory or an object store; see docs/internals/design/backups.md."""
+"""Backups in a directory or an object store; see docs/internals/design/replication.md#backups."""

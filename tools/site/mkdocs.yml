@@ -107,12 +107,9 @@ nav:
           - docs/internals/design/links.md
           - docs/internals/design/cluster.md
           - docs/internals/design/topics.md
-          - docs/internals/design/groups.md
+          - docs/internals/design/kafka.md
           - docs/internals/design/tasks.md
           - docs/internals/design/streams.md
           - docs/internals/design/event-store.md
           - docs/internals/design/cdc.md
-          - docs/internals/design/kafka.md
-          - docs/internals/design/security.md
-          - docs/internals/design/backups.md
           - docs/internals/design/dependencies.md

@@ -1,4 +1,4 @@
-"""The requests of a backup; see docs/internals/design/backups.md. A token identifies one run.
+"""The requests of a backup. A token identifies one run.
 
 A backup copies all logs up to one consistent point, the *cut*. It pins the logs of each shard
 against deletion, holds them briefly to take the cut, and then reads their state snapshots and their
