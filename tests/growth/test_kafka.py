@@ -74,8 +74,7 @@ def test_a_group_that_has_committed_nothing_reads_an_added_partition(kafka_modul
     engine, topic = kafka_module.engine, f"idle-{protocol}"
     settings = {"bootstrap.servers": kafka_module.bootstrap_servers, "group.id": topic}
     engine.create_topic(topic)
-    refresh = {"topic.metadata.refresh.interval.ms": 300}
-    with closing(Consumer(settings | PROTOCOLS[protocol] | refresh)) as consumer:
+    with closing(Consumer(settings | PROTOCOLS[protocol])) as consumer:
         consumer.subscribe([topic])
         wait_until(lambda: consumer.poll(0.05) or consumer.assignment(), "the member has joined")
         engine.alter_topic(topic, partitions=2)

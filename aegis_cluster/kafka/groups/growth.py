@@ -9,7 +9,7 @@ A group that stops committing gets the partitions anyway: Kafka's clients cannot
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -59,10 +59,22 @@ class GroupGrowth:
     """By topic, the offsets left before its boundary, and since when."""
     _synced: dict[str, dict[str, int]] = field(default_factory=dict)
     """By classic member, the limits that have shortened its assignment."""
+    _outdated: set[str] = field(default_factory=set)
+    """The classic members whose assignment is from before a growth."""
     _sizes: tuple[Sizes, dict[str, int], Sizes] = ({}, {}, {})
 
     def is_due(self, grown: Mapping[str, TopicInfo], now: float) -> bool:
         return grown is not self.seen or (bool(self.limits) and now >= self.checked_at + POLL_S)
+
+    def note_growth(self, topics: Iterable[TopicInfo]) -> None:
+        """Let classic members rejoin if one of their topics has grown. Their leader would notice
+        that only at its next refresh of the metadata, by default after five minutes."""
+        seen = self.seen or {}
+        if any(
+            it.name not in seen or len(seen[it.name].partitions) < len(it.partitions)
+            for it in topics
+        ):
+            self._outdated = set(self._synced)
 
     def lacks_start(self, info: TopicInfo, positions: Mapping[int, int]) -> list[int]:
         """Return the partitions without a position that were added while the group was reading.
@@ -112,6 +124,7 @@ class GroupGrowth:
         limits = {t: n for t, n in self.limits.items() if max(whole.get(t, ()), default=0) >= n}
         self._synced = {name: it for name, it in self._synced.items() if name in group.members}
         self._synced[member] = limits
+        self._outdated.discard(member)
         if not limits:
             return given
         return consumer_format.assignment_of(
@@ -120,6 +133,8 @@ class GroupGrowth:
 
     def must_rejoin(self, group: ClassicGroup, member: str) -> bool:
         """Whether a classic member may lack partitions that it can have by now."""
+        if member in self._outdated and _is_plain(group):
+            return True
         if member in self._synced:
             return any(self.limits.get(t) != n for t, n in self._synced[member].items())
         if not (self.unread and _is_plain(group)):
@@ -177,8 +192,10 @@ class GrownTopics:
         limits = {}
         growth.unread = set()
         if growth.seen is not None and grown is not growth.seen:
+            assigned = await self._assigned_topics(group) & grown.keys()
+            growth.note_growth(grown[topic] for topic in assigned)
             # Members that have committed nothing yet would skip to the end, too.
-            for topic in (await self._assigned_topics(group) & grown.keys()) - by_topic.keys():
+            for topic in assigned - by_topic.keys():
                 if lacking := growth.lacks_start(grown[topic], {}):
                     await self._commit_starts(group, grown[topic], lacking)
         for topic, positions in by_topic.items():
