@@ -7,6 +7,7 @@ import pytest
 from aegis_cluster import versions
 from aegis_cluster.cdc import CDCConfig, OutboxConfig, SourceError
 from aegis_cluster.cdc.control_topic import store
+from aegis_cluster.cdc.edits import selections
 from aegis_cluster.cdc.hidden_columns import COLUMNS
 from aegis_cluster.errors import OffsetOutOfRange
 from aegis_cluster.stream import StreamProcessor, changes
@@ -162,6 +163,24 @@ def test_a_new_column_does_not_get_into_the_feed_as_a_key(shop):
 def test_a_text_in_the_place_of_another_erases_nothing(shop):
     deploy(shop, **MASK)
     assert running(shop, masks={"mail": "hidden"}).part.state.erasing is None
+
+
+@pytest.mark.parametrize(
+    ("settings", "erases"),
+    [
+        ({"masks": {"mail": str.upper}}, False),
+        ({"masks": {"mail": str.upper}, "revision": 1}, True),
+        (MASK, True),
+    ],
+)
+def test_a_mask_from_another_python_erases_nothing_by_itself(shop, monkeypatch, settings, erases):
+    with monkeypatch.context() as patch:
+        patch.setattr(selections, "_fingerprint", lambda _: "v2 cpython-311 0123abcd")
+        deploy(shop, masks={"mail": str.upper})
+    history = users(shop)
+    deploy(shop, **settings)
+    assert (history[0] not in users(shop)) == erases
+    assert len(users(shop)) == len(history) * (1 if erases else 2)
 
 
 def test_a_retired_mirror_holds_the_erasure_until_it_is_forgotten(shop):

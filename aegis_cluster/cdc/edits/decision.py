@@ -492,6 +492,7 @@ class _TableEdit:
             for name in self._masks
             if new.is_masked(name) and not self._names([name]) <= self._names(old.masks)
             if not lacks_columns or self._names([name]) <= self._names(self._table.columns or ())
+            if name not in new.incomparable_masks(old)  # an upgrade alone must delete no history
         ]
         return [*dict.fromkeys((*masked, *self._dropped_columns))]
 

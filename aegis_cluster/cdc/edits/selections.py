@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from aegis_cluster.basics.fingerprints.upgrades import renewed
+from aegis_cluster.basics.fingerprints.upgrades import is_from_other_python, renewed
 from aegis_cluster.basics.fingerprints.walker import FingerprintScope, fingerprint
 from aegis_cluster.cdc.events import Operation
 from aegis_cluster.client.plans import changed_settings, short_id
@@ -76,9 +76,17 @@ class Selection(msgspec.Struct, frozen=True):
 
     def changes_since(self, old: Selection) -> tuple[str, ...]:
         """Describe the differences, also those of functions."""
-        edited = [f"the mask of {name}" for name in self.edited_masks(old)]
-        edited += ["where"] * self.has_edited_where(old)
-        functions = (f"the function of {name} has changed" for name in edited)
+        edited = {
+            f"the mask of {name}": old.mask_functions[name] for name in self.edited_masks(old)
+        }
+        if old.where and self.has_edited_where(old):
+            edited["where"] = old.where
+        functions = (
+            f"the function of {name} may have changed, because 0.7 ran it under another Python"
+            if is_from_other_python(stored)
+            else f"the function of {name} has changed"
+            for name, stored in edited.items()
+        )
         return (*changed_settings(old._shown(), self._shown()), *functions)
 
     def changed_masks(self, old: Selection) -> list[str]:
@@ -89,6 +97,11 @@ class Selection(msgspec.Struct, frozen=True):
     def edited_masks(self, old: Selection) -> list[str]:
         functions = self.mask_functions.items()
         return [name for name, now in functions if _is_edited(old.mask_functions.get(name), now)]
+
+    def incomparable_masks(self, old: Selection) -> list[str]:
+        """Return the columns of `edited_masks` whose stored fingerprints cannot show an edit."""
+        edited = self.edited_masks(old)
+        return [name for name in edited if is_from_other_python(old.mask_functions[name])]
 
     def has_edited_where(self, old: Selection) -> bool:
         return _is_edited(old.where, self.where)
