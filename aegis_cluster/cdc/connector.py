@@ -46,8 +46,10 @@ from aegis_cluster.client.leases import Leases
 from aegis_cluster.errors import (
     AegisError,
     FeedFenced,
+    Forbidden,
     LeaseHeld,
     LeaseLost,
+    OffsetOutOfRange,
     OutcomeUnknown,
 )
 from aegis_cluster.wire.feed_writers import inherited_at, is_as_restored
@@ -305,6 +307,10 @@ class Connector:
         self._tracker.settings.columns = self.edits.columns
         self._stored_columns = await load_columns(self._engine, self._info)
         await self.signals.load()
+        if hasattr(self.source, "last_change"):
+            self.source.last_change = None
+            with contextlib.suppress(Forbidden, OffsetOutOfRange):
+                self.source.last_change = await feed.last_change(self._engine.deadline(None))
         try:
             await self.source.open(identity, points, self._rows_max)
             await self._save_columns()

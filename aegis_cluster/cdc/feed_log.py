@@ -11,11 +11,15 @@ encodes notes in that name: the offset of the last consistent point, and the dig
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from aegis_cluster.client.connection.leaders import ask_partition
+from aegis_cluster.client.read.fetcher import Fetcher
+from aegis_cluster.client.read.offsets import list_offsets
+from aegis_cluster.client.read.scan import scan
 from aegis_cluster.errors import StalePosition, TopicNotFound
 from aegis_cluster.wire.feed_writers import CatalogNote, catalog_note, consistent_at, notes_after
 from aegis_cluster.wire.messages.base import Message, Request
@@ -70,6 +74,22 @@ class FeedLog:
             self._consistent[placed.log_id] = consistent_at(point.writer) or 0
             self._catalogs[placed.log_id] = catalog_note(point.writer)
         return points
+
+    async def last_change(self, deadline: float) -> tuple[int, int] | None:
+        """Return the position and the database's time of the newest change, if the feed has one."""
+        bounds = await list_offsets(self._cluster, self.info.name, deadline)
+        # A deletion is followed by its tombstone.
+        ranges = {n: range(at.log_start, at.high_watermark)[-2:] for n, at in bounds.items()}
+        found = []
+        chunks = scan(self._cluster, self.info, ranges, lambda: deadline, Fetcher.next_batches)
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                for batch in chunk.batches:
+                    for value in [*filter(None, batch.values)][-1:]:
+                        with suppress(ValueError, LookupError, TypeError):  # it is no change
+                            source = json.loads(value)["source"]
+                            found.append((int(source["lsn"]), int(source["ts_ms"])))
+        return max(found, default=None)
 
     def _writer_in(self, log: LogId) -> str:
         """Our name, with what `read` has seen of a restore and of earlier releases."""

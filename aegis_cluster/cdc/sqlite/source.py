@@ -10,7 +10,7 @@ comes first if deletes may have been missed.
 
 A change is trimmed only once it is in the change feed. All transactions are short, so that writers
 need not wait. A file that is older than its feed, such as a restored copy, is detected and read
-again.
+again: its log lacks the ids that the feed has, or has given them to later changes.
 
 In the feed, a position is a pair: an id of the log, and a counter within that id. `floor` is the
 feed's highest position. Candidates are log entries for rows that OR REPLACE might have deleted, and
@@ -134,6 +134,9 @@ class SQLiteSource(SourceThread["_Database"]):
         """The time of the start, or of the last batch."""
         self._has_read = self._is_current = False
 
+    last_change: tuple[int, int] | None = None
+    """The id and the time of the feed's newest change. The connector sets it before `open`."""
+
     async def open(self, feed: str, points: Sequence[PartitionResumeState], rows_max: int) -> None:
         """See `Source.open`."""
         self._has_read = self._is_current = False
@@ -141,7 +144,14 @@ class SQLiteSource(SourceThread["_Database"]):
 
         def start() -> None:
             self._database = _Database(
-                self._path, self._choice, feed, points, rows_max, self.on_tables, self.warnings
+                self._path,
+                self._choice,
+                feed,
+                points,
+                rows_max,
+                self.on_tables,
+                self.warnings,
+                self.last_change,
             )
             self._database.share_signal_tables(self.signal_tables)
 
@@ -238,6 +248,13 @@ class SQLiteSource(SourceThread["_Database"]):
         return None
 
 
+def _inode_of(path: Path) -> int | None:
+    try:
+        return path.stat().st_ino
+    except OSError:
+        return None
+
+
 class _Database:
     """An open database file. Only the source's thread uses it, except for `progress`."""
 
@@ -250,9 +267,13 @@ class _Database:
         rows_max: int,
         on_tables: Callable[[Tables], None],
         warnings: dict[str, str],
+        last_change: tuple[int, int] | None = None,
     ) -> None:
         self._path = path
         self._file = CapturedFile(path, choice, points)
+        self._inode = _inode_of(path)
+        self._last_change = last_change
+        """The id and the time of the newest change that was read."""
         self._triggers = Triggers(self._file, choice, on_tables, warnings)
         self._snapshots = Snapshots(self._file, rows_max)
         self._rows_max = rows_max
@@ -283,7 +304,9 @@ class _Database:
             released = self._bind(feed)
             is_behind = self._has_passed_feed(points)
             self._snapshots.number_after(points)
+            is_behind |= self._is_restored()
             self._reconcile(again=self._is_out_of_step() or released or is_behind)
+        self._last_change = None
         self._snapshots.resume(points)
 
     def _bind(self, feed: str) -> bool:
@@ -317,6 +340,22 @@ class _Database:
             return True
         has_trimmed = self._file.state("trimmed") is not None
         return self._has_snapshots() and self._file.floor == (0, 0) and has_trimmed
+
+    def _is_restored(self) -> bool:
+        """Whether the file lacks the newest change that was read, although it has not trimmed
+        it."""
+        if self._last_change is None:
+            return False
+        number, time_ms = self._last_change
+        if int(self._file.state("trimmed") or 0) >= number:
+            return False
+        # Rows of a snapshot have the id of the entry before them, and a later time.
+        written_ms = self._file.one(f"SELECT ts_ms FROM {LOG} WHERE id = ?", number)
+        return written_ms is None or written_ms > time_ms
+
+    def _require_same_file(self) -> None:
+        if _inode_of(self._path) != self._inode or self._is_restored():
+            raise SourceUnavailable(f"{self._path} was replaced or restored; opening it again.")
 
     def _has_passed_feed(self, points: Sequence[PartitionResumeState]) -> bool:
         """Whether the file has given up changes or snapshots that the feed has lost since."""
@@ -355,10 +394,12 @@ class _Database:
         self._trim(force=False)
         self._triggers.replaced_columns.scan()
         data_version = self._file.pragma("data_version")
-        if data_version == self._data_version and not self._snapshots.pending:
+        is_idle = data_version == self._data_version and not self._snapshots.pending
+        if is_idle and _inode_of(self._path) == self._inode:
             return None
         self._changed_at = system.monotonic()
         rows, is_all = self._log_rows()
+        self._require_same_file()
         if self._file.pragma("schema_version") != self._file.schema_version:
             with self._file.transaction():
                 self._reconcile()
@@ -378,6 +419,7 @@ class _Database:
                 changes[-1] = replace(changes[-1], is_last=True)
         if rows:
             self._file.last_read_id = rows[-1][0]
+            self._last_change = rows[-1][0], rows[-1][3]
         if drained and not self._snapshots.pending:
             self._data_version = data_version
         more = bool(self._snapshots.pending) or not drained
@@ -514,6 +556,7 @@ class _Database:
     def _delete_upto(self, upto: int) -> None:
         self._triggers.replaced_columns.note_log()
         with self._file.transaction():
+            self._require_same_file()
             self._triggers.replaced_columns.save()
             # The log's request for a snapshot is deleted, so the table of snapshots has to record
             # it.
