@@ -58,6 +58,15 @@ def has_fractions(keys: list[Any]) -> bool:
     return not kinds.isdisjoint(FRACTIONS)
 
 
+def in_other_type(key: Any) -> Any:
+    """Return a key with floats for its Decimals and the reverse, if the digits are the same."""
+    if type(key) is tuple:
+        return tuple(map(in_other_type, key))
+    if type(key) is Decimal and key.is_finite() and as_written(float(key)) == key:
+        return float(key)
+    return as_written(key).normalize() if type(key) is float else key
+
+
 def as_written(key: Any) -> Any:
     """Return the same value for a float and a Decimal with the same digits."""
     if type(key) is tuple:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.stream.aggregates import Together
+from aegis_cluster.stream.common.key_types import has_fractions, in_other_type
 from aegis_cluster.stream.operators.guarded_aggregates import with_copied_values
 from aegis_cluster.stream.stores.state import entries, key_bytes, split_key
 from aegis_cluster.stream.tables.accumulators import accumulator_for
@@ -59,11 +60,21 @@ class GroupStep(QueriedStep):
             self._open[name] = _GroupState(*stored) if stored else _GroupState(0, [*initial], None)
         return self._open[name]
 
+    def _name_of(self, route: Any) -> bytes:
+        """Return the name of a group. A float joins the group of an equal Decimal, and the
+        reverse."""
+        name = key_bytes(route)
+        if type(route) in (int, str) or not has_fractions([route]):
+            return name
+        other = key_bytes(in_other_type(route))
+        there = (n for n in (name, other) if n in self._open or self._state.get(self._rows + n))
+        return next(there, name)
+
     def _store(self, side: int, key: Any, route: Any, row: Any) -> None:
         name = key_bytes(key)
         entry = None
         if row is not None:
-            entry = [key_bytes(route), *(each.term(row) for each in self._built_in.values())]
+            entry = [self._name_of(route), *(each.term(row) for each in self._built_in.values())]
         whole = pack_record(row) if self._custom and entry else None
         data = None if entry is None else pack_record(entry)
         if (old := self._state.get(self._terms + name)) == data and not self._custom:

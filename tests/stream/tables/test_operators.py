@@ -98,6 +98,17 @@ def test_equal_numbers_are_one_group_and_so_are_nulls():
     assert driver.range(step="sums") == {"sums": {None: 2, 1: 3, Decimal("1.5"): 2}}
 
 
+@pytest.mark.parametrize("rates", [(0.19, Decimal("0.190")), (Decimal("0.190"), 0.19)])
+def test_a_float_and_an_equal_decimal_are_one_group(rates):
+    app = StreamProcessor(None, "app")
+    app.table("in").group_by("rate", "city").aggregate(Count()).sink("out")
+    driver = TopologyTestDriver(app)
+    for key, rate in enumerate(rates):
+        driver.pipe("in", {"rate": rate, "city": "Oslo"}, key=str(key))
+    driver.pipe("in", None, key="0")
+    assert [message.payload for message in driver.read("out")] == [1, 2, 1]
+
+
 @pytest.mark.parametrize("partitions", [1, 4])
 def test_a_row_that_changes_its_foreign_key_is_neither_deleted_nor_overtaken(partitions):
     async def name_of(order, user):
