@@ -161,7 +161,7 @@ def test_joins_and_windows_do_not_wait_for_a_deleted_partition(tmp_path, joins):
         app = StreamProcessor(engine, "app", state_dir=tmp_path, idle_timeout="1s")
         stream = app.source("in").key_by(lambda _: "all")
         if joins:
-            stream = stream.join(app.table("table"), lambda value, _: value, how="left")
+            stream = stream.join(app.table("table"), lambda value, _: value, how="left", wait=0)
         stream.window("10s", grace=0).aggregate(Count()).sink("out")
         running = await app.start()
         await publish(other)

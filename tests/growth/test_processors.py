@@ -137,7 +137,7 @@ def join_streams(stream: Any) -> Any:
 
 def look_up(stream: Any) -> Any:
     left, right = sides(stream)
-    return left.join(right.to_table(), pair, how="left")
+    return left.join(right.to_table(), pair, how="left", wait=0)
 
 
 def look_up_later(stream: Any) -> Any:

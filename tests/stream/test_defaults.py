@@ -290,6 +290,23 @@ def test_a_reset_does_not_empty_a_joined_table_whose_rows_have_expired(shop):
 
 
 @on_node
+@pytest.mark.parametrize(("then", "name"), [("import", "Ann"), ("wait", None), ("finish", None)])
+def test_a_left_join_waits_a_minute_for_the_first_rows(shop, then, name):
+    app = shop.app()
+    app.source("orders").join(app.table("customers"), lambda *pair: [*pair], how="left").sink("out")
+    running = shop.start(app)
+    shop.publish("orders", 1, "ann")
+    shop.sleep(20)
+    assert shop.payloads("out") == []
+    if then == "import":
+        shop.publish("customers", "Ann", "ann")
+    elif then == "finish":
+        shop.run(running.finish())
+    shop.until("it is joined", lambda: shop.payloads("out"), every_s=5)
+    assert shop.payloads("out") == [[1, name]]
+
+
+@on_node
 @pytest.mark.parametrize("keeps_running", [False, True])
 def test_records_wait_for_a_table_that_was_empty_at_the_first_start(shop, keeps_running):
     def app():

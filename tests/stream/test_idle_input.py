@@ -51,7 +51,9 @@ def unpaired(stream):
 
 
 def enriched(stream):
-    return counts(stream.join(stream.processor.table("customers"), lambda *_: 1, how="left"))
+    return counts(
+        stream.join(stream.processor.table("customers"), lambda *_: 1, how="left", wait=0)
+    )
 
 
 STEPS = [counts, total, chained, timer, unpaired, enriched, lambda s: counts(s, Session("9s"))]

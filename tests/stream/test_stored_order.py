@@ -149,7 +149,8 @@ class JoinModel:
         app = StreamProcessor(self.engine, "app", state_dir=self.directory, **settings)
         table = TABLES[self.table][0](app, app.source("rows"))
         orders = app.source("orders").key_by("key")
-        return orders.join(table, lambda order, row: [order["number"], row], how="left").sink("out")
+        pairs = orders.join(table, lambda order, row: [order["number"], row], how="left", wait=0)
+        return pairs.sink("out")
 
     async def check(self):
         results = await read(self.engine, "out", len(self.wanted))
@@ -177,17 +178,19 @@ def test_a_record_gets_the_row_of_the_moment_at_which_it_was_stored(place, tmp_p
     place.run_with_engine(work)
 
 
-async def joining(engine, directory, *, how="inner", **settings):
+async def joining(engine, directory, *, how="inner", wait=None, **settings):
     """Create the topics, and return a stream of [order, row]."""
     for topic in ("rows", "orders", "out"):
         await engine.create_topic(topic, exist_ok=True)
     app = StreamProcessor(engine, "app", state_dir=directory, **settings)
-    return app.source("orders").join(app.table("rows"), lambda *pair: list(pair), how=how)
+    return app.source("orders").join(
+        app.table("rows"), lambda *pair: list(pair), how=how, wait=wait
+    )
 
 
 def test_an_empty_table_holds_nothing_up_and_an_idle_join_writes_nothing(place, tmp_path):
     async def work(engine):
-        joined = await joining(engine, tmp_path, how="left", idle_timeout="1h")
+        joined = await joining(engine, tmp_path, how="left", wait=0, idle_timeout="1h")
         async with await joined.sink("out").start() as running:
             await engine.publish("orders", 1, key="a")
             assert [message.payload for message in await read(engine, "out", 1)] == [[1, None]]

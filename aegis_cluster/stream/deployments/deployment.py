@@ -167,7 +167,7 @@ class Deployment(Struct, frozen=True):
     edited_ms: when one of these last changed.
     table_ends: for each join with a table, the time after the last row that was stored at its first
         start. Earlier records wait for their rows until then.
-    table_deadlines: for each inner join whose table was empty then, the time until which records
+    table_deadlines: for each join whose table was empty then, the time until which records
         wait for its first rows. Once these are stored, the join is in `table_ends` too.
     """
 

@@ -47,8 +47,9 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.settings import ProcessorSettings
     from aegis_cluster.stream.topology import Topology
 
-FIRST_ROWS_MS: Final = 86_400_000
-"""How long the records of a new inner join wait for its table, while that is empty."""
+FIRST_ROWS_MS: Final = {"inner": 86_400_000, "left": 60_000}
+"""How long the records of a new join wait for its table, while that is empty. The table of a left
+join, such as a list of blocked users, may rightly stay so."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -423,8 +424,8 @@ def _table_times(diff: Diff, status: DeploymentStatus) -> tuple[dict[str, int], 
             continue
         if times := [status.last_stored[topic] for topic in topics & status.last_stored.keys()]:
             ends[name] = min(1 + max(times), deadlines.get(name, NEVER))
-        elif node.spec.how == "inner" and node.spec.wait_ms is None:
-            deadlines.setdefault(name, status.now_ms + FIRST_ROWS_MS)
+        elif node.spec.wait_ms is None:
+            deadlines.setdefault(name, status.now_ms + FIRST_ROWS_MS[node.spec.how])
     return ends, deadlines
 
 

@@ -357,7 +357,9 @@ class TableLookupStep(_PairingStep):
         await super().finish(self._mark)
 
     async def pause(self) -> None:
-        await self._time_out(self.context.table_ends.get(self.node.name, 0))
+        is_left = self.node.spec.how == "left"  # its results are due even without a first row
+        ends = self.context.table_ends
+        await self._time_out(self._table_end if is_left else ends.get(self.node.name, 0))
         await super().finish(self._mark)
 
     async def _time_out(self, stamp: int) -> None:

@@ -6,6 +6,7 @@ Until then the join's records wait, so that it does not matter which topic is fi
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.runtime.active_tasks import ActiveTasks
     from aegis_cluster.stream.topology import Topology
 
+LOG = logging.getLogger(__name__)
 QUIET_S: Final = 5.0
 """The first rows end with a pause of this time."""
 ROUNDS_MAX: Final = 12
@@ -49,11 +51,20 @@ async def _watch(tasks: ActiveTasks, join: str) -> None:
     topology = tasks.layout.topology
     (topics,) = (table_topics(topology, node) for node in topology.nodes if node.name == join)
     seen: list[int] = []
+    # After its deadline, the join has stopped waiting.
+    has_warned = tasks.now_ms() >= tasks.layout.deployment.table_deadlines[join]
     while join in tasks.layout.deployment.empty_tables:
         await asyncio.sleep(QUIET_S)
         with suppress(AegisError):  # the next round tries again
             times = await last_stored(app, topology)
             if not (found := [times[topic] for topic in topics & times.keys()]):
+                if not has_warned:
+                    LOG.warning(
+                        "%s: %s keeps its records while it waits for the first rows of %s. If the"
+                        " table may stay empty, give the join wait=0.",
+                        *(tasks.application_id, join, ", ".join(sorted(topics))),
+                    )
+                has_warned = True
                 continue
             seen.append(1 + max(found))
             if seen.count(seen[-1]) > 1 or len(seen) >= ROUNDS_MAX:

@@ -88,7 +88,9 @@ class Totals(Processor):
             orders = orders.key_by(lambda number: self.shop.placed[number].customer)
         if self.shop.version > 1:
             customers = app.table("customers", name="customers")
-            orders = orders.join(customers, lambda order, _: order, how="left", name="lookup")
+            orders = orders.join(
+                customers, lambda order, _: order, how="left", wait=0, name="lookup"
+            )
         return orders.aggregate(Terms(), name=f"totals-{len(self.dropped)}")
 
     def compute_again(self, step: str) -> None:
