@@ -158,7 +158,7 @@ def test_the_reference_has_a_text_for_everything_public_and_the_errors_of_each_c
 
 
 def test_every_file_name_ending_is_documented_with_its_format() -> None:
-    rows = tables("reference/sql.md")["Import files"]
+    rows = tables("guides/sql.md")["Import files"]
     documented = {
         suffix: kind.strip("`")
         for names, _, kind in rows

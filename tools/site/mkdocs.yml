@@ -73,12 +73,10 @@ nav:
       - docs/reference/kafka.md
       - docs/reference/streams.md
       - docs/reference/views.md
-      - docs/reference/tables.md
       - docs/reference/events.md
       - docs/reference/cdc.md
       - docs/reference/connectors.md
       - docs/reference/databases.md
-      - docs/reference/sql.md
       - docs/reference/http.md
       - docs/reference/configuration.md
       - docs/reference/errors.md
@@ -110,6 +108,5 @@ nav:
           - docs/internals/design/kafka.md
           - docs/internals/design/tasks.md
           - docs/internals/design/streams.md
-          - docs/internals/design/event-store.md
           - docs/internals/design/cdc.md
           - docs/internals/design/dependencies.md
