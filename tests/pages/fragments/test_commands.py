@@ -114,9 +114,8 @@ def test_topics_and_queries(engine):
         engine.create_topic(topic)
     order = {"price": 1.5, "customer": {"id": 7, "since": "2020-01-31"}}
     engine.publish("orders", order)
-    aegis(fragment("reference/tables", "topic alter"))
-    assert "1.5" in aegis(fragment("reference/sql", "--type"))
-    session(fragment("reference/sql", "aegis find", {"2/19269": "0/0"}))
+    assert "1.5" in aegis(fragment("guides/sql", "--type"))
+    session(fragment("guides/sql", "aegis find", {"2/19269": "0/0"}))
     assert [message.payload for message in engine.history("orders", 9)] == [order] * 2
 
 

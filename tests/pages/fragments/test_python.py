@@ -222,7 +222,7 @@ def test_the_driver_takes_changes_of_a_table():
     processor = StreamProcessor(None, "app")
     processor.table(changes("shop", "users")).sink("out")
     driver = TopologyTestDriver(processor)
-    row = execute(fragment("reference/tables", "driver.pipe"), driver=driver)["row"]
+    row = execute(fragment("guides/tables", "driver.pipe"), driver=driver)["row"]
     assert [message.payload for message in driver.read("out")] == [row]
 
 
