@@ -67,6 +67,27 @@ def test_a_table_removed_from_the_selection_is_left_out_at_once(
     asyncio.run(work())
 
 
+def test_the_trimmed_log_leaves_no_deleted_row_in_the_file(
+    shop: Path, connection: sqlite3.Connection
+) -> None:
+    async def work() -> None:
+        source = SQLiteSource(shop)
+        await source.open("cluster/shop", [PartitionResumeState((0, 0), b"")], 100)
+        try:
+            connection.execute("PRAGMA secure_delete = ON")
+            connection.execute("INSERT INTO users VALUES (3, 'Forgotten', NULL)")
+            connection.execute("DELETE FROM users WHERE id = 3")
+            while (batch := await source.read()).more:
+                pass
+            await source.confirm(batch.token)
+        finally:
+            await source.close()
+
+    asyncio.run(work())
+    connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    assert b"Forgotten" not in shop.read_bytes()
+
+
 def test_large_changes_come_in_small_batches(shop: Path, connection: sqlite3.Connection) -> None:
     """One batch would need the memory of all of them at once."""
 

@@ -59,6 +59,7 @@ class CapturedFile:
             path, isolation_level=None, timeout=BUSY_TIMEOUT_S, check_same_thread=False
         )
         self.connection.text_factory = text_of
+        self.run("PRAGMA secure_delete = ON")  # or the trimmed log would keep erased values
         self.schemas: dict[int, TableSchema] = {}
         self.last_read_id = 0
         """The last id that was read from the log."""
