@@ -7,10 +7,11 @@ import shutil
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
 
@@ -25,7 +26,7 @@ from aegis_cluster.host.replacing import replacing
 from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.query.calls import answer
 from aegis_cluster.query.export_losses import WatchedExport
-from aegis_cluster.query.results import WRITERS, names_of, rows_of, text_of
+from aegis_cluster.query.results import WRITERS, names_of, rows_of, text_of, write_json_lines
 
 if TYPE_CHECKING:
     from aegis_cluster import StreamingEngine
@@ -107,13 +108,16 @@ async def sql(
         _remark(remarks)
         return
     is_shown = output is None and sys.stdout.isatty()
+    write: Callable[[Any, BinaryIO], int] = WRITERS[kind]
+    if kind == "json" and output is not None:
+        write = partial(write_json_lines, as_numbers=True)
     # A query may fail late, or begin again, so nobody sees its result before it is whole.
     with _delivering(output) as temporary:
 
         def save(result: Any) -> tuple[int, list[str]]:
             watched = None if kind == "parquet" or is_shown else WatchedExport(result, kind)
             with temporary.open("wb") as file:
-                count = WRITERS[kind](watched or result, file)
+                count = write(watched or result, file)
             return count, list(watched.remarks()) if watched else []
 
         (count, losses), remarks = await ask(save)

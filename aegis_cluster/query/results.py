@@ -17,6 +17,7 @@ from typing import Any, BinaryIO, Final
 from aegis_cluster.basics.text.cells import guarded
 from aegis_cluster.basics.text.printable import escape_controls
 from aegis_cluster.client.message_json import jsonable
+from aegis_cluster.wire import exact_json
 
 _SEPARATOR: Final = re.compile(r'[,;\t"\r\n]')
 """A spreadsheet may also split at semicolons or tabs, and find a formula behind one."""
@@ -26,15 +27,18 @@ _NOT_TEXT: Final = re.compile(
 _EMPTY: Final = '""'
 
 
-def rows_of(result: Any) -> Iterator[tuple[Any, ...]]:
-    """The rows of a `RecordBatchReader`, with values that JSON has."""
+def rows_of(result: Any, decimal: type = str) -> Iterator[tuple[Any, ...]]:
+    """The rows of a `RecordBatchReader`, with values that JSON has.
+
+    decimal: gets the digits of each decimal fraction.
+    """
     for batch in result:
-        yield from zip(*map(_values, batch.columns), strict=True)
+        yield from zip(*(_values(column, decimal) for column in batch.columns), strict=True)
 
 
-def _values(column: Any) -> list[Any]:
+def _values(column: Any, decimal: type) -> list[Any]:
     try:
-        return list(map(_plain, column.to_pylist(maps_as_pydicts="lossy")))
+        return [_plain(value, decimal) for value in column.to_pylist(maps_as_pydicts="lossy")]
     except OverflowError, TypeError, ValueError:  # such as the date 'infinity'
         return list(map(_value, column, _texts(column).to_pylist(), strict=False))
 
@@ -66,22 +70,22 @@ def names_of(result: Any) -> list[str]:
     return list(names)
 
 
-def _plain(value: Any) -> Any:
+def _plain(value: Any, decimal: type = str) -> Any:
     match value:
         case None | bool() | int() | str():
             return value
         case float():
             return value if math.isfinite(value) else str(value)
         case Decimal():  # a sum of whole numbers is one
-            return int(value) if value.as_tuple().exponent == 0 else f"{value:f}"
+            return int(value) if value.as_tuple().exponent == 0 else decimal(f"{value:f}")
         case date() | time():
             return value.isoformat().replace("+00:00", "Z")
         case bytes():
             return jsonable(value)
         case dict():
-            return {str(name): _plain(item) for name, item in value.items()}
+            return {str(name): _plain(item, decimal) for name, item in value.items()}
         case list():
-            return list(map(_plain, value))
+            return [_plain(item, decimal) for item in value]
     if hasattr(value, "months"):  # an interval
         rest = timedelta(days=value.days, microseconds=value.nanoseconds // 1000)
         return f"{value.months} months, {rest}" if value.months else str(rest)
@@ -123,11 +127,17 @@ def write_csv(result: Any, file: BinaryIO) -> int:
     return count
 
 
-def write_json_lines(result: Any, file: BinaryIO) -> int:
+def write_json_lines(result: Any, file: BinaryIO, *, as_numbers: bool = False) -> int:
+    """Write a result as JSON, and return the number of rows.
+
+    as_numbers: decimals are numbers with all their digits, so that an import compares them as
+        such. Otherwise they are strings, which no reader rounds.
+    """
     names = names_of(result)
     count = 0
-    for row in rows_of(result):
-        line = json.dumps(dict(zip(names, row, strict=True)), ensure_ascii=False)
+    for row in rows_of(result, exact_json.Number if as_numbers else str):
+        fields = dict(zip(names, row, strict=True))
+        line = exact_json.text_of(fields) if as_numbers else json.dumps(fields, ensure_ascii=False)
         file.write(f"{escape_controls(line)}\n".encode())
         count += 1
     return count

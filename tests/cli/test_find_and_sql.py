@@ -119,6 +119,14 @@ def test_an_export_comes_back_with_its_types(aegis, suffix):
     )
 
 
+@pytest.mark.parametrize("suffix", ["csv", "jsonl"])
+def test_exported_decimals_are_imported_as_numbers_without_options(aegis, suffix):
+    aegis("sql", "FROM (VALUES (9.50), (100.25)) v(price)", "-o", f"out.{suffix}")
+    aegis("publish", f"prices_{suffix}", f"out.{suffix}")
+    most = aegis("sql", f"SELECT max(price) AS most FROM prices_{suffix}", "--json")
+    assert json.loads(most.out) == {"most": 100.25}
+
+
 @pytest.mark.parametrize(
     ("value", "changed_in"),
     [
