@@ -441,6 +441,7 @@ class _Inspection:
             self._topology = with_repartitions(
                 self._given, await sources_of(self._engine, self._topology, self._coming)
             )
+        is_same = False
         if stored.is_deployed:
             comparison = DeploymentComparison(
                 self._topology,
@@ -451,7 +452,8 @@ class _Inspection:
             await self._require_topics(comparison)
             new = comparison.deployment
             is_same = (new.steps, new.generation) == (stored.steps, stored.generation)
-            if is_same and not (comparison.has_edits or stored.empty_tables):
+            is_same = is_same and not comparison.has_edits
+            if is_same and not stored.empty_tables:
                 return comparison
         self._positions = await self._app.positions()
         has_workers = bool(await self._app.workers())
@@ -467,7 +469,7 @@ class _Inspection:
                 read = {at.topic for at in self._positions} | {step.topic for step in stored.steps}
             elif stored is self._stored:  # its offsets only say where it is to begin
                 read = set()
-        elif has_workers or await self._has_written():
+        elif is_same or has_workers or await self._has_written():  # a worker may be starting
             read |= {*stored.sources}
         else:
             sinks = stored.sinks if read and not stored.steps else await self._used_sinks()
