@@ -45,7 +45,7 @@ def test_a_step_that_a_join_moves_is_refused_and_can_be_computed_again(shop, is_
     def joined(name, **settings):
         app = shop.app(**settings)
         orders, rows = app.source("orders"), app.table("customers", name="rows")
-        orders = orders.join(rows, lambda order, _: order, how="left", name="lookup")
+        orders = orders.join(rows, lambda order, _: order, how="left", wait=0, name="lookup")
         return orders.aggregate(Sum("total"), name=name).sink("out")
 
     shop.process(shop.totals())
