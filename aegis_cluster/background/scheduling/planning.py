@@ -13,11 +13,15 @@ from aegis_cluster.client.plans import Definition, PartPlan, Planner, changed_se
 from aegis_cluster.security.acl.model import Operation
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from aegis_cluster.background.scheduling.ticks import ScheduleState
 
 
 class SchedulePlanner(Planner):
-    """message: describes what each tick publishes."""
+    """message: describes what each tick publishes.
+    refusal_as_new: see `Schedule`.
+    """
 
     def __init__(
         self,
@@ -26,6 +30,7 @@ class SchedulePlanner(Planner):
         timing: Timing,
         policy: MissedTickPolicy,
         message: dict[str, Any],
+        refusal_as_new: Callable[[ScheduleStore], Awaitable[str]],
     ) -> None:
         super().__init__("schedule", f"{topic}/{name}")
         self._topic = topic
@@ -33,6 +38,7 @@ class SchedulePlanner(Planner):
         self._timing = timing
         self._policy = policy
         self._message = message
+        self._refusal_as_new = refusal_as_new
 
     def definition(self) -> Definition:
         return _definition(self._timing, self._policy, self._message)
@@ -47,9 +53,12 @@ class SchedulePlanner(Planner):
     async def plan(self, engine: Any) -> PartPlan:
         store = ScheduleStore(engine, self._topic)
         await store.require(Operation.READ)
-        state = (await store.read(self._name)).state if await store.exists() else None
-        if state is None:
+        if not await store.exists():
             return PartPlan(self.kind, self.name, is_new=True)
+        if (state := (await store.read(self._name)).state) is None:
+            refusal = await self._refusal_as_new(store)
+            refusals = (refusal,) if refusal else ()
+            return PartPlan(self.kind, self.name, is_new=True, refusals=refusals)
         plan = self.compare(_definition(state.timing, state.policy, state.message or self._message))
         return self._with_missed_ticks(plan, state, engine.session.virtual_time_ms(now_ms()))
 

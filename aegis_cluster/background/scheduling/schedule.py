@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Self, Unpack, runtime_checkable
+from weakref import WeakValueDictionary
 
 from cronsim import CronSimError
 from msgspec.structs import replace
@@ -28,6 +29,7 @@ from aegis_cluster.background.scheduling.ticks import (
 from aegis_cluster.basics import arguments
 from aegis_cluster.basics.concurrency.backoff import Backoff, RetryDelays
 from aegis_cluster.basics.concurrency.failure import FirstError
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.basics.options import (
     Options,
     duration,
@@ -76,6 +78,8 @@ NAPS: Final = 12
 STANDBY: Final = Backoff(0.5, 0.5, jitter=0.7)
 """The head start of the process that has published the last tick, so that few attempts collide."""
 RETRY: Final = Backoff(0.2, 5.0)
+_DECLARED: Final[WeakValueDictionary[tuple[str, str], Schedule]] = WeakValueDictionary()
+"""The schedules of this program, by topic and name. None of them is the old name of another."""
 
 log = logging.getLogger(__name__)
 
@@ -167,6 +171,7 @@ class Schedule(BackgroundPart):
         self._payload = frozen_payload(payload)
         self._key = key
         self._headers = {**(headers or {}), NAME_HEADER: name}
+        _DECLARED[self.topic, self.name] = self
         self.message = {
             "function": function_in(self._headers),
             "payload": _digest(value),
@@ -195,7 +200,25 @@ class Schedule(BackgroundPart):
 
     def _planners(self) -> list[Planner]:
         """Return the object by which `aegis plan` checks this schedule."""
-        return [SchedulePlanner(self.topic, self.name, self.timing, self._policy, self.message)]
+        described = self.timing, self._policy, self.message
+        return [SchedulePlanner(self.topic, self.name, *described, self.refusal_as_new)]
+
+    async def refusal_as_new(self, store: ScheduleStore) -> str:
+        """Return why this schedule must not be created; "" if it may. It is for this package."""
+        if self.message["function"] is None:  # its name may be all that tells its ticks apart
+            return ""
+        others = [name for name in await store.names() if (self.topic, name) not in _DECLARED]
+        for name, stored in zip(others, await map_concurrently(store.read, others), strict=True):
+            headers = _digest(sorted((self._headers | {NAME_HEADER: name}).items()))
+            same = self.timing, self.message | {"headers": headers}
+            if stored.state and (stored.state.timing, stored.state.message) == same:
+                return (
+                    f"The schedule {name} of {self.topic} makes the same call at the same times, so"
+                    f" {self.name} would repeat its ticks. Keep the name {name!r}, or stop its"
+                    f" workers and run `aegis schedule remove {self.topic} {name}`. If you need"
+                    " both schedules, declare them in one program."
+                )
+        return ""
 
     @classmethod
     def _check_together(cls, parts: Sequence[Self]) -> None:
@@ -349,6 +372,8 @@ class Ticker(BackgroundActivity):
         schedule = self._schedule
         await self._store.create()
         stored = await self._store.read(schedule.name)
+        if stored.state is None and (refusal := await schedule.refusal_as_new(self._store)):
+            raise ConfigError(refusal, key="name")
         local_ms = now_ms()
         # One clock that is far ahead would publish future ticks, and so silence the schedule.
         time_ms = min(local_ms, (stored.leader_ms or local_ms) + SKEW_MS)

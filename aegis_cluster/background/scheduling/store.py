@@ -125,9 +125,12 @@ class ScheduleStore:
     async def delete(self, name: str) -> None:
         await self._events.delete(_stream(name))
 
+    async def names(self) -> list[str]:
+        return sorted({str(event.data) for event in await self._events.load(NAMES)})
+
     async def read_all(self) -> dict[str, StoredSchedule]:
         """Return all schedules that were ever stored; a deleted one has no state."""
-        names = sorted({str(event.data) for event in await self._events.load(NAMES)})
+        names = await self.names()
         return dict(zip(names, await map_concurrently(self.read, names), strict=True))
 
     async def describe(self) -> list[ScheduleDescription]:

@@ -10,6 +10,7 @@ import pytest
 
 from aegis_cluster import (
     AegisError,
+    ConfigError,
     Misuse,
     Schedule,
     Scheduler,
@@ -17,6 +18,7 @@ from aegis_cluster import (
     TopicNotFound,
     sync,
 )
+from aegis_cluster.background.scheduling.schedule import _DECLARED
 from aegis_cluster.background.scheduling.store import ScheduleStore
 from aegis_cluster.cli.app import run as aegis
 from aegis_cluster.testing import simulated
@@ -151,3 +153,24 @@ def test_only_the_newer_of_two_versions_ticks_and_the_older_takes_over_after_it(
     assert [version for version, _ in groupby(ticks)] == ["old", "new", "old"]
     assert ticks.count("new") in (6, 7)
     assert caplog.text.count("has a newer version") == 1
+
+
+def test_a_renamed_schedule_does_not_repeat_the_calls_of_its_old_name(run):
+    def payout(name, bank="a"):
+        return Schedule("t", name, {"bank": bank}, function="pay", every="1h")
+
+    async def work(engine):
+        await engine.create_topic("t")
+        async with Scheduler(engine, payout("old"), payout("twin")):
+            await ScheduleStore(engine, "t").delete("twin")
+        _DECLARED.clear()  # as in another program
+        (refusal,) = (await payout("new")._planners()[0].plan(engine)).refusals
+        assert "`aegis schedule remove t old`" in refusal
+        with pytest.raises(ConfigError, match="new would repeat its ticks"):
+            await payout("new").run(engine)
+        async with Scheduler(engine, payout("other", "b")):
+            await ScheduleStore(engine, "t").delete("old")
+        async with Scheduler(engine, payout("new")) as scheduler:
+            assert await scheduler.healthy()
+
+    run(work)
