@@ -108,6 +108,22 @@ def ignored_fields(value: Any, stored: Any) -> Iterator[FieldPath]:
             yield from (path.field(key) for key in fields if key not in known)
 
 
+def without_defaults(value: Any) -> Any:
+    """Turn each model in a value into a dict of the fields that differ from their defaults."""
+    if type(value) in (list, tuple):
+        return [*map(without_defaults, value)]
+    if type(value) is dict:
+        return {key: without_defaults(item) for key, item in value.items()}
+    if not is_model(type(value)):
+        return value
+    fields = {
+        field.key: getattr(value, field.name, None)
+        for field in _fields(value.__class__)
+        if not field.has_default(value)
+    }
+    return without_defaults(fields | (getattr(value, "__pydantic_extra__", None) or {}))
+
+
 def _objects(
     value: Any, stored: Any, path: FieldPath
 ) -> Iterator[tuple[Any, dict[str, Any], FieldPath]]:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from aegis_cluster.background.task_queue.function import TaskFunction
+from aegis_cluster.background.task_queue.model_fields import without_defaults
 from aegis_cluster.background.task_queue.signature import TaskSignature
 from aegis_cluster.basics import signatures
 from aegis_cluster.client.tasks.signals import checked_name
@@ -71,11 +72,16 @@ class Arguments:
                 args = bound.args
                 kwargs = bound.kwargs
         self._values = [*args, *sorted(kwargs.items())] if kwargs else args
-        self.digest = _digest(self._values)
+        self._are_constant = SCALARS.issuperset(map(type, self._values))
+        whole = given = _digest(self._values)
+        if not self._are_constant:
+            with suppress(RecursionError):
+                given = _digest([*map(without_defaults, self._values)])
+        self.digests = whole, b"" if given == whole else given
+        """The `arguments` and `given` of a `Call`."""
 
     def have_changed(self) -> bool:
-        are_constant = SCALARS.issuperset(map(type, self._values))
-        return not are_constant and _digest(self._values) != self.digest
+        return not self._are_constant and _digest(self._values) != self.digests[0]
 
 
 def signature_of(function: Callable[..., Any]) -> TaskSignature:

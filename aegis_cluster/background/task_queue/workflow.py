@@ -99,7 +99,7 @@ class Workflow:
         )
         decode = partial(decode_result, signature)
         former = former_names(renamed_from)
-        return Call(EntryKind.STEP, name, former, passed.digest, work=work, decode=decode)
+        return Call(EntryKind.STEP, name, former, *passed.digests, work=work, decode=decode)
 
     def sleep(self, name: str, duration: Seconds | datetime, renamed_from: Renamed) -> Call:
         call = Call(EntryKind.SLEEP, checked_name(name), former_names(renamed_from))
@@ -143,12 +143,12 @@ class Workflow:
             task = ExpectedTask(self._session, id_of(address))
             return Decoded(handle(TaskConnection(self.setting.engine), task, function.signature))
 
-        digest = Arguments(EntryKind.SPAWN, name, function, *given).digest
+        digests = Arguments(EntryKind.SPAWN, name, function, *given).digests
         encoded = function.signature.encode_arguments(*given)
         encoded.headers[ANCESTORS_HEADER] = msgspec.json.encode(self._lineage).decode()
         work = SpawnWork(self._session, partial(function._plan_child, self._session, encoded))  # noqa: SLF001
         former = former_names(renamed_from)
-        return Call(EntryKind.SPAWN, name, former, digest, work=work, decode=decode)
+        return Call(EntryKind.SPAWN, name, former, *digests, work=work, decode=decode)
 
     def join(self, handles: Iterable[Any]) -> Call:
         listed = arguments.iterable(handles, "children", "give a list, such as [child]")

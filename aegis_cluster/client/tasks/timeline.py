@@ -160,6 +160,8 @@ def _line(entry: Entry, stored: StoredEntry, earlier: TaskStep | None) -> TaskSt
 
 def _retrying(pause: Entry, stored: StoredEntry, earlier: TaskStep | None) -> TaskStep:
     line = earlier or TaskStep("step", pause.name, "waiting", from_ms(stored.time_ms))
+    if not pause.value:  # its first try has begun
+        return line
     until = from_ms(stored.time_ms + (pause.timer_ms or 0))
     return replace(line, until=until, error=STORED_ERROR.decode(pause.value).line)
 

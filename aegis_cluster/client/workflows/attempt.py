@@ -44,6 +44,11 @@ LINGER_MAX_S: Final = 10.0
 CHECK_AFTER_MS: Final = 1_000
 WATCH_AFTER_S: Final = 0.1
 """Signals are watched for beside a step that takes longer."""
+BEGUN_AFTER_S: Final = 0.1
+"""The beginning of a step that takes longer is stored. If its worker dies, newer code then has to
+try the same step with the same key."""
+BEGUN_ENTRIES_MAX: Final = 1_000
+"""A longer history needs its space for results."""
 
 log = logging.getLogger(__name__)
 
@@ -80,6 +85,7 @@ class Attempt:
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks()
         self._running: dict[Call, Try] = {}
+        self._beginnings: dict[Call, asyncio.TimerHandle] = {}
         self._reporter = StepReporter(message, self._running_steps, self._tasks)
         self._ended: list[tuple[Try, Outcome | BaseException]] = []
         self._woken: asyncio.Future[None] | None = None
@@ -157,6 +163,12 @@ class Attempt:
         for call in calls:
             if call.work is None or call.is_over:
                 continue
+            is_first = call.kind is EntryKind.STEP and not call.has_begun
+            if is_first and self._journal.entries < BEGUN_ENTRIES_MAX:
+                beginning = self.run.beginning(call, self._journal.now_ms)
+                self._beginnings[call] = self._loop.call_later(
+                    BEGUN_AFTER_S, self._store_beginning, call, beginning
+                )
             call.has_begun = True
             key = key_of(self._job.message, self._replay, call)
             task = call.work.start(key, self._tasks)
@@ -166,6 +178,16 @@ class Attempt:
                 return begun
             task.add_done_callback(partial(self._task_ended, begun))
         return None
+
+    def _store_beginning(self, call: Call, beginning: Entry) -> None:
+        async def store() -> None:
+            if call not in self._running or call.is_over:
+                return
+            with suppress(AegisError):  # the next write finds the same
+                await self._journal.write([([beginning], ())])
+            self._wake()
+
+        self._tasks.start(store())
 
     def _running_steps(self) -> list[tuple[str, int, float]]:
         steps = (it for it in self._running.values() if it.call.kind is EntryKind.STEP)
@@ -180,6 +202,8 @@ class Attempt:
     def try_ended(self, begun: Try, outcome: Outcome | BaseException) -> None:
         """outcome: or the trouble that halts the run."""
         del self._running[begun.call]
+        if (timer := self._beginnings.pop(begun.call, None)) is not None:
+            timer.cancel()
         self._reporter.note_change()
         if not begun.call.is_over:
             self._ended.append((begun, outcome))
@@ -262,6 +286,8 @@ class Attempt:
 
     def close(self) -> None:
         self._reporter.close()
+        for timer in self._beginnings.values():
+            timer.cancel()
         if self._watch is not None:
             self._watch.cancel()
         self._tasks.cancel()

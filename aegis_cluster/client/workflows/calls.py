@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from aegis_cluster.wire.messages.workflows import Entry, EntryKind, EntryState
+from aegis_cluster.wire.messages.workflows import Entry, EntryKind, EntryState, Stamp
 
 if TYPE_CHECKING:
     import asyncio
@@ -60,6 +60,7 @@ class Call:
 
     former: the names from which it was renamed, the oldest last.
     arguments: their digest.
+    given: see `Stamp`.
     for_ms, until_ms: when its timer ends, after a duration or at a time.
     children: those that it joins.
     blockers: the tasks for which some of these have to wait; see `ancestors`.
@@ -71,6 +72,7 @@ class Call:
     name: str
     former: tuple[str, ...] = ()
     arguments: bytes = b""
+    given: bytes = b""
     for_ms: int | None = None
     until_ms: int | None = None
     children: tuple[Address, ...] = ()
@@ -100,6 +102,13 @@ class Call:
 
     def entry(self, state: EntryState, **fields: Any) -> Entry:
         return Entry(*self.place, state, former=self.former, arguments=self.arguments, **fields)
+
+    def has_arguments_of(self, entry: Entry) -> bool:
+        """Whether they are the same, apart from fields with defaults that a model has gained or
+        lost."""
+        stamp = Stamp.of(entry)
+        stored = entry.arguments, (stamp and stamp.given) or entry.arguments
+        return self.arguments in stored or (self.given or self.arguments) in stored
 
     def end(self, value: Any = None, error: BaseException | None = None) -> None:
         self.is_over = True

@@ -56,6 +56,7 @@ class History:
         """The number of events from which each `job.changed` is true."""
         self._renamed: dict[Place, Place] = {}
         """By their former names, the calls that newer code has stored."""
+        self._first_names: dict[Place, str] = {}
 
         self.news = 0
         """The number of signals and reports."""
@@ -74,7 +75,7 @@ class History:
 
     @property
     def has_begun(self) -> bool:
-        return self.start is not None or bool(self.events)
+        return self.start is not None or bool(self.events or self.places)
 
     @property
     def is_cancelled(self) -> bool:
@@ -112,6 +113,7 @@ class History:
             self.places[place] = stamp is not None
         elif stamp is not None:
             self.loop_timers[name.partition("/")[0]][place] = None
+        self._first_names.setdefault(place, (name, *entry.former)[-1])
         for former in entry.former:
             self._renamed[kind, former, occurrence] = place
 
@@ -142,6 +144,10 @@ class History:
                 return name
         place = call.kind, call.name, call.occurrence
         return self._renamed.get(place, place)[1]
+
+    def first_name_of(self, call: Call) -> str:
+        """Return the oldest name that a call had at its first try, whatever the code says now."""
+        return self._first_names.get(call.place) or (call.name, *call.former)[-1]
 
 
 def _time_of(entry: Entry, stamp: Stamp | None, stored: StoredEntry) -> float:

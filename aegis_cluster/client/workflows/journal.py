@@ -94,6 +94,10 @@ class Journal:
         return self.history.news
 
     @property
+    def entries(self) -> int:
+        return self._reply.entries
+
+    @property
     def is_confirmed(self) -> bool:
         """Whether no other worker can have gone on with the run."""
         return self._loop.time() - self._confirmed_at <= CONFIRMED_S

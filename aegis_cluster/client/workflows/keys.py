@@ -25,7 +25,7 @@ def key_of(message: LeasedMessage, replay: Replay, call: Call) -> str:
         run = (message.topic, message.partition, message.offset, time_ms)
     if replay.number_of_run:
         run += (replay.number_of_run,)
-    return stable_key(*run, str(call.kind), (call.former or (call.name,))[-1], call.key_number)
+    return stable_key(*run, str(call.kind), replay.history.first_name_of(call), call.key_number)
 
 
 def stable_key(*parts: object) -> str:

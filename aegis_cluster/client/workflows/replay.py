@@ -147,7 +147,7 @@ class Replay:
                 " renamed_from= only for a name that is unused."
             )
         end = self.history.ends.get(call.place)
-        if end is not None and end.arguments != call.arguments and end.name not in call.former:
+        if end is not None and not call.has_arguments_of(end) and end.name not in call.former:
             raise WorkflowChanged(
                 f"The arguments of {call} are not those that this run has stored. Compute what can"
                 " vary, such as a random number, in a step. If the change is meant, give"

@@ -45,13 +45,15 @@ class Run:
         """Whether the code has stopped in the middle, so that its calls cannot be counted."""
         self._unbegun: list[Call] = []
         self._start: Entry | None = None
-        if not self._history.has_begun:
+        if self._history.start is None and not self._history.events:
             self._start = start_entry(replay.now_ms)
             self.unstored.append(self._start)
 
-    def _stamped(self, entry: Entry, time_ms: float, role: Role = Role.CALL, n: int = 0) -> Event:
+    def _stamped(
+        self, entry: Entry, time_ms: float, role: Role = Role.CALL, n: int = 0, given: bytes = b""
+    ) -> Event:
         events = -1 if self.is_stopped or role is Role.CHANGE else self._replay.events
-        stamp = Stamp(role, int(time_ms), events, self._replay.calls, n)
+        stamp = Stamp(role, int(time_ms), events, self._replay.calls, n, given)
         return Event(replace(entry, stamp=stamp.encode()), stamp, time_ms)
 
     @property
@@ -169,7 +171,12 @@ class Run:
         """Return the event for a result. It has to be stored before the code sees it."""
         results = {"value": outcome.value, "children": outcome.children}
         entry = call.entry(EntryState.DONE, took_ms=took_ms, **results)
-        return self._stamped(entry, now_ms, n=outcome.ignored)
+        return self._stamped(entry, now_ms, n=outcome.ignored, given=call.given)
+
+    def beginning(self, call: Call, now_ms: int) -> Entry:
+        """Return the entry which says that the first try of a step begins here."""
+        entry = replace(call.entry(EntryState.WAITING), kind=EntryKind.TIMER, timer_ms=0)
+        return self._stamped(entry, now_ms, Role.PAUSE).entry
 
     def pause(self, call: Call, error: BaseException, pause_s: float, now_ms: int) -> None:
         """Let a step be tried again."""
@@ -183,7 +190,7 @@ class Run:
     def failed(self, call: Call, error: Exception, took_ms: int, now_ms: int) -> None:
         """Let the code see the last error of a step. Raises `Misuse` if it cannot be stored."""
         entry = replace(_failed(call, error), took_ms=took_ms)
-        self._happens(self._stamped(entry, now_ms), now_ms, call)
+        self._happens(self._stamped(entry, now_ms, given=call.given), now_ms, call)
 
     def stop(self, error: BaseException) -> bool:
         """Take back the failures and timeouts that have ended the code with this error, so that a

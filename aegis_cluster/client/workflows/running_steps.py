@@ -1,7 +1,7 @@
 """Tells a workflow's coordinator which steps run, for its timeline.
 
-A step is stored only when it ends. One that takes a while is therefore reported beside the history,
-and the coordinator keeps that in memory for as long as the worker holds the task.
+The history cannot tell a running step from one whose worker has died. A step that takes a while is
+therefore reported, and the coordinator keeps that in memory for as long as the task is locked.
 """
 
 from __future__ import annotations

@@ -105,7 +105,8 @@ class Role(IntEnum):
     START = 1
     """Its occurrence counts the continuations of the run, and its value has their arguments."""
     PAUSE = 2
-    """The step with its name and occurrence has failed, and is tried again after its timer."""
+    """The step with its name and occurrence has failed, and is tried again after its timer. Without
+    a value, its first try is under way."""
     CHANGE = 3
     """`job.changed` is true for its name after as many events as its occurrence says."""
     CANCEL = 4
@@ -121,6 +122,7 @@ class Stamp(NamedTuple):
     time_ms: the workflow's clock after this event, or the end of this timer.
     events, calls: the code had seen so many events, and had then made so many calls. -1: unknown.
     number: see `failures` and `ignored`.
+    given: a digest of the call's arguments without the fields that have their defaults, if any do.
     """
 
     role: Role
@@ -128,16 +130,17 @@ class Stamp(NamedTuple):
     events: int
     calls: int
     number: int
+    given: bytes = b""
 
     @classmethod
     def of(cls, entry: Entry) -> Stamp | None:
-        if len(entry.stamp) != _STAMP.size:
+        if len(entry.stamp) < _STAMP.size:
             return None
-        role, *numbers = _STAMP.unpack(entry.stamp)
-        return cls(Role(role), *numbers)
+        role, time_ms, events, calls, number = _STAMP.unpack_from(entry.stamp)
+        return cls(Role(role), time_ms, events, calls, number, entry.stamp[_STAMP.size :])
 
     def encode(self) -> bytes:
-        return _STAMP.pack(*self)
+        return _STAMP.pack(*self[:-1]) + self.given
 
     @property
     def failures(self) -> int:

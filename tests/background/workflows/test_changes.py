@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import make_dataclass
 
+import msgspec
 import pytest
 
 from aegis_cluster import PermanentError, StreamingEngine, TaskQueue, WorkflowChanged
@@ -210,3 +211,49 @@ def test_a_task_with_durable_calls_is_told_its_declaration(aegis, ran, has_begun
     handle.retry()
     aegis.run_until_idle(old)
     assert (ran, handle.status().state) == ([1], "succeeded")
+
+
+@pytest.mark.parametrize("wrap", [lambda order: order, lambda order: {"all": [order]}])
+@pytest.mark.parametrize("make", [make_dataclass, msgspec.defstruct])
+def test_a_field_with_a_default_in_the_arguments_of_a_step_holds_no_run(aegis, ran, make, wrap):
+    def deployed(*fields, **values):
+        tasks = TaskQueue("orders", engine=aegis.engine)
+        order = make("Order", [("price", int), ("card", str, "saved"), *fields])(9, **values)
+
+        @tasks.workflow
+        async def subscription() -> None:
+            for _ in range(2):
+                await tasks.current_job.step("charge", ran.append, wrap(order))
+                await tasks.current_job.wait_for("month")
+
+        return tasks, subscription
+
+    old, subscription = deployed()
+    handle = subscription.enqueue_blocking()
+    aegis.run_until_idle(old)
+    assert len(warnings_of(aegis, deployed(("gift", bool, False), gift=True)[0])) == 1
+    for tasks in deployed(("gift", bool, False))[0], old:
+        handle.signal("month")
+        aegis.run_until_idle(tasks)
+    assert (len(ran), handle.status().state) == (2, "succeeded")
+
+
+@pytest.mark.parametrize(("name", "former"), [("pay", None), ("pay", "pay"), ("take", "pay")])
+def test_a_step_keeps_its_key_when_its_first_name_leaves_the_code(aegis, ran, name, former):
+    tasks = TaskQueue("orders", engine=aegis.engine, retry_delay="1h", max_retry_delay="1h")
+    names = "pay", "charge"
+
+    def charge() -> None:
+        ran.append(tasks.current_step.idempotency_key)
+        if len(ran) < 3:
+            raise TimeoutError
+
+    @tasks.workflow
+    async def order() -> None:
+        await tasks.current_job.step(names[0], charge, renamed_from=names[1])
+
+    handle = order.enqueue_blocking()
+    aegis.run_until_idle(tasks, allow_failures=True)
+    names = name, former
+    aegis.advance("3h", tasks, allow_failures=True)
+    assert (ran, handle.status().state) == ([ran[0]] * 3, "succeeded")

@@ -242,3 +242,38 @@ def test_the_work_of_a_replay_grows_with_its_history(form):
         return calls.total()
 
     assert calls_of_a_replay(800) < 4.4 * calls_of_a_replay(200)
+
+
+@pytest.mark.parametrize("edit", ["renamed", "marked"])
+def test_a_step_whose_worker_died_in_its_first_try_is_not_replaced(edit):
+    tasks = TaskQueue(TOPIC)
+    keys = []
+
+    async def charge() -> None:
+        keys.append(tasks.current_step.idempotency_key)
+        await asyncio.sleep(60)
+
+    @tasks.workflow
+    async def run() -> None:
+        job = tasks.current_job
+        is_new = is_edited and (edit == "renamed" or job.changed("pay"))
+        await job.step("pay" if is_new else "charge", charge)
+
+    async def main():
+        nonlocal is_edited
+        run = MemoryRun()
+        worker = asyncio.create_task(run.work(tasks))
+        await asyncio.sleep(1)
+        stored = list(run.entries)
+        worker.cancel()
+        await asyncio.wait([worker])
+        run.entries, run.outcome, is_edited = stored, None, True
+        await run.work(tasks)
+        return run
+
+    is_edited = False
+    with asyncio.Runner(loop_factory=JumpingLoop) as runner:
+        ended = runner.run(main())
+    if edit == "renamed":
+        assert "where this run has stored the step 'charge'" in ended.held
+    assert keys == keys[:1] * (1 if edit == "renamed" else 2)
