@@ -196,7 +196,7 @@ class Queue(Line):
         self.options = self.chance.choice([{}, {}, {"dead_letter": f"{self.topic}.dead"}])
         self.exists = False
         self.handler = self.chance.randrange(4)
-        self.earlier_name = None
+        self.earlier_name = self.renamed_from = None
         self._names = (f"name-{number}" for number in itertools.count())
 
     kinds = ("worker", "worker", "run", "loop")
@@ -235,8 +235,9 @@ class Queue(Line):
     @asynccontextmanager
     async def running(self, engine):
         if self.kind == "worker":
+            options = {**self.options, "renamed_from": self.renamed_from}
             async with Background(
-                engine, Worker(self.topic, self.name, self.part(engine), **self.options)
+                engine, Worker(self.topic, self.name, self.part(engine), **options)
             ):
                 yield
             return
@@ -265,10 +266,11 @@ class Queue(Line):
             return
         await self.stop(engine)
         old, self.name = self.name, self.earlier_name or next(self._names)
+        self.renamed_from = self.chance.choice([old, old, None])
         try:
             await self.deploy(engine)
         except ConfigError:  # a refusal loses nothing
-            self.name = old
+            self.name, self.renamed_from = old, None
         else:
             self.earlier_name = old
             if self.chance.random() < 0.5:  # or else the next renaming is a rollback
@@ -462,7 +464,10 @@ def a_caught_error_acknowledges(patch):
 
 
 def a_renamed_worker_begins_anew(patch):
-    patch.setattr(renaming, "_queue_with_same_handler", lambda *_: "")
+    async def unrelated(*_):
+        return renaming.Succession()
+
+    patch.setattr(renaming, "_without_tasks", unrelated)
 
 
 def a_successor_forgets_finished_tasks(patch):

@@ -77,7 +77,8 @@ def test_renamings_and_rollbacks_repeat_nothing(play, kind):
     async def test(engine):
         for number, name in enumerate(["old", "new", "old", "new", "third", "old"]):
             await engine.publish("mails", 2 * number)
-            await deploy(engine, name, HANDLERS[kind]("smtp"), 2 * number + 1)
+            former = {"new": "old", "third": "new"}.get(name)
+            await deploy(engine, name, HANDLERS[kind]("smtp"), 2 * number + 1, renamed_from=former)
         assert sorted(SENT) == [*range(12)]
 
     play(test)
@@ -99,13 +100,40 @@ def test_two_queues_of_one_program_each_get_every_message(play, kind):
 @pytest.mark.parametrize(
     ("remedy", "sent"), [({"renamed_from": "old"}, [1, 2]), ({"start": "earliest"}, [1, 1, 2])]
 )
-def test_only_the_user_knows_what_other_values_mean(play, remedy, sent):
+@pytest.mark.parametrize("handler", [closure("a"), Mailer("b").send], ids=["same", "other"])
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_only_the_user_knows_what_a_new_queue_is_for(play, remedy, sent, handler, is_deleted):
     async def test(engine):
         await deploy(engine, "old", closure("a"), 1)
-        with pytest.raises(ConfigError, match=r"renamed_from='old'.*start='earliest'"):
-            await deploy(engine, "new", closure("b"))
-        await deploy(engine, "new", closure("b"), 2, **remedy)
+        if is_deleted:
+            await engine.persistent_subscription("mails", "old").delete()
+        for options in {}, {"renamed_from": "misspelled"}:
+            with pytest.raises(ConfigError, match=r"renamed_from='old'.*start='earliest'"):
+                await deploy(engine, "new", handler, **options)
+        await deploy(engine, "new", handler, 2, **remedy)
         assert sent == SENT
+
+    play(test)
+
+
+def test_a_rollback_to_a_deleted_name_repeats_nothing(play):
+    async def test(engine):
+        await deploy(engine, "old", closure("a"), 1)
+        await deploy(engine, "new", Mailer("b").send, 2, renamed_from="old")
+        await engine.persistent_subscription("mails", "old").delete()
+        await deploy(engine, "old", closure("a"), 3)
+        assert SENT == [1, 2, 3]
+
+    play(test)
+
+
+def test_a_new_queue_starts_beside_a_running_one_and_its_old_name(play):
+    async def test(engine):
+        await deploy(engine, "old", closure("a"), 1)
+        async with Background(engine, Worker("mails", "new", closure("a"), renamed_from="old")):
+            await asyncio.sleep(3)
+            await deploy(engine, "other", Mailer("b").send)
+        assert SENT == [1, 1]
 
     play(test)
 
@@ -138,7 +166,7 @@ def test_unfinished_and_parked_messages_move_to_the_new_name(play):
     async def test(engine):
         BROKEN.add("bad")
         await deploy(engine, "old", closure("a"), "bad", "slow", "last")
-        await deploy(engine, "new", closure("a"))
+        await deploy(engine, "new", closure("a"), renamed_from="old")
         queue = engine.persistent_subscription("mails", "new")
         assert [it.message.payload for it in await queue.parked()] == ["bad"]
         BROKEN.clear()
@@ -152,7 +180,7 @@ def test_unfinished_and_parked_messages_move_to_the_new_name(play):
 def test_a_reset_is_not_undone_by_the_old_name(play):
     async def test(engine):
         await deploy(engine, "old", closure("a"), 1)
-        await deploy(engine, "new", closure("a"))
+        await deploy(engine, "new", closure("a"), renamed_from="old")
         await engine.persistent_subscription("mails", "new").reset("earliest")
         await deploy(engine, "new", closure("a"))
         assert SENT == [1, 1]
@@ -163,7 +191,7 @@ def test_a_reset_is_not_undone_by_the_old_name(play):
 def test_a_rollback_waits_for_the_workers_of_the_new_name(play):
     async def test(engine):
         await deploy(engine, "old", closure("a"), 1)
-        async with Background(engine, Worker("mails", "new", closure("a"))):
+        async with Background(engine, Worker("mails", "new", closure("a"), renamed_from="old")):
             await asyncio.sleep(3)
             with pytest.raises(ConfigError, match="stop the workers of new"):
                 await deploy(engine, "old", closure("a"))

@@ -127,6 +127,11 @@ def queues(visibility: Visibility, reply: subscription_admin.ListedSubscriptions
         if visibility.sees(Kind.QUEUE, row.name) and visibility.topic(row.topic)
     )
     reply.unclaimed = tuple(row for row in reply.unclaimed if visibility.topic(row.topic))
+    reply.deleted = tuple(
+        row
+        for row in reply.deleted
+        if visibility.sees(Kind.QUEUE, row.name) and visibility.topic(row.topic)
+    )
 
 
 def waiting(visibility: Visibility, reply: delayed.Counts) -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.basics.quantities import Rate
 from aegis_cluster.broker.command_log import Coordinators
+from aegis_cluster.broker.subscriptions import periods
 from aegis_cluster.broker.subscriptions.commands import STRATEGIES, Create, Rules, key_of
 from aegis_cluster.broker.subscriptions.coordinator import SubscriptionCoordinator, pairs
 from aegis_cluster.broker.subscriptions.holds import holds_of
@@ -349,7 +350,7 @@ def _unwritten(
 
 
 def _list(
-    coordinator: SubscriptionCoordinator, _: subscription_admin.ListSubscriptions
+    coordinator: SubscriptionCoordinator, request: subscription_admin.ListSubscriptions
 ) -> subscription_admin.ListedSubscriptions:
     consumers = {key: len(live.consumers) for key, live in coordinator.live.items()}
     rows = [
@@ -375,7 +376,14 @@ def _list(
         for key, table in _task_tables(coordinator).items()
         if key not in queues and table.awaits_queue
     )
-    return subscription_admin.ListedSubscriptions(tuple(rows), unclaimed)
+    deleted = tuple(
+        subscription_admin.DeletedQueue(
+            *key, tuple(messages.Range(*run) for run in periods.finished_in(left))
+        )
+        for key, left in coordinator.state_machine.table.left.items()
+        if key.topic == request.deleted_of
+    )
+    return subscription_admin.ListedSubscriptions(tuple(rows), unclaimed, deleted)
 
 
 def _holds(

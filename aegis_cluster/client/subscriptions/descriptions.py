@@ -92,7 +92,7 @@ class PersistentConfig(_NamedOptions):
         in a second.
     observer: this queue gets the topic's tasks as plain messages, alongside the queue that runs
         them. It stores no results, and leaves out cancelled tasks.
-    renamed_from: the queue that this one continues, if its handler does not show that.
+    renamed_from: the queue that this one continues, even if that was deleted.
 
     These are stored with the subscription, and are the same for all of its consumers. A start
     applies those whose values in the code are new, so an operator's change outlasts restarts:

@@ -4,8 +4,9 @@ A topic's tasks belong to one queue: its `TaskQueue`, or else its oldest queue. 
 observers. A deleted queue passes the tasks on to the next one, and a stopped queue to one with the
 same handler. All `TaskQueue`s have the same handler, so their functions identify them.
 
-A topic without tasks has no table that could move. There, a renamed queue takes over at each start
-what was finished under its other names, so that a rollback repeats nothing either.
+A topic without tasks has no table that could move, and each of its queues gets every message. Only
+the user knows whether a new queue there replaces a stopped one, so it has to say. A renamed queue
+takes over at each start what was finished under its other names, so a rollback repeats nothing.
 """
 
 from __future__ import annotations
@@ -13,11 +14,13 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from contextlib import aclosing, suppress
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
-from aegis_cluster.client.connection.coordinators import exists
+from aegis_cluster.client.connection.coordinators import ask_all, exists
+from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.definitions import QueueDefinition
 from aegis_cluster.client.subscriptions.descriptions import listed
@@ -26,7 +29,7 @@ from aegis_cluster.client.tasks.calls import TaskClient
 from aegis_cluster.client.tasks.topic_scan import TopicScan
 from aegis_cluster.errors import ConfigError, Forbidden, SubscriptionNotFound, TopicNotFound
 from aegis_cluster.ids import DELAYED_TOPIC
-from aegis_cluster.wire.messages.subscription_admin import DescribeSubscription
+from aegis_cluster.wire.messages.subscription_admin import DescribeSubscription, ListSubscriptions
 from aegis_cluster.wire.messages.subscriptions import GATEWAY_PREFIX, StartOffset
 from aegis_cluster.wire.messages.tasks import AskTasks
 from aegis_cluster.wire.task_header import function_of
@@ -169,29 +172,24 @@ async def _without_tasks(
     if not declared.config.renamed_from and (is_own_start or not declared.handler):
         return Succession()
     topic = declared.topic
-
-    async def described(name: str) -> SubscriptionState:
-        request = DescribeSubscription(topic, name, (), 0, of_group=False, with_finished=True)
-        return await SubscriptionCalls(cluster, topic, name).ask(request, deadline)
-
+    described = partial(_described, cluster, topic, deadline)
     with suppress(SubscriptionNotFound, TopicNotFound):
         if (await described(declared.name)).consumers:  # its first worker has taken over
             return Succession()
     queues = await queues_of(cluster, topic, deadline)
-    if declared.functions is None:
-        queues = {name: it for name, it in queues.items() if name not in declared.identity.beside}
     is_new = declared.name not in queues
     if not is_new:
         names = _other_names(declared.name, queues)
-    elif other := _queue_with_same_handler(declared, queues):
+    elif other := _predecessor(declared, queues):
         if refusal := await _difference(cluster, declared, other, queues[other], True, deadline):
             return Succession(other, refusal=refusal)
         names = [other, *_other_names(other, queues)]
+    elif declared.functions is None:
+        return await _without_predecessor(cluster, declared, queues, deadline)
     else:
-        for other in _queues_with_other_values(declared, queues):
-            if not (await described(other)).consumers:
-                return Succession(other, refusal=_is_unclear(declared, other), is_temporary=True)
         return Succession()
+    if declared.functions is None:
+        names = [name for name in names if name not in declared.identity.beside]
     if not names:
         return Succession()
     states = await map_concurrently(described, names)
@@ -221,6 +219,62 @@ async def _without_tasks(
     )
 
 
+async def _described(
+    cluster: ClusterClient, topic: str, deadline: float, name: str
+) -> SubscriptionState:
+    request = DescribeSubscription(topic, name, (), 0, of_group=False, with_finished=True)
+    return await SubscriptionCalls(cluster, topic, name).ask(request, deadline)
+
+
+async def _without_predecessor(
+    cluster: ClusterClient, declared: DeclaredQueue, queues: dict[str, OpenReply], deadline: float
+) -> Succession:
+    """Continue a deleted queue, or refuse a new one that may be another under a new name."""
+    topic = declared.topic
+    deleted = await _finished_by_deleted(cluster, topic, deadline)
+    if (other := declared.config.renamed_from) in deleted:
+        logs = (await cluster.topic(topic, deadline)).partitions
+        ends = {run.log: run.end for run in deleted[other] if not run.first}
+        starts = tuple(StartOffset(it.log_id, ends.get(it.log_id, 0)) for it in logs)
+        return Succession(other, may_continue=True, starts=starts, finished=deleted[other])
+    if declared.name in deleted or "start" in declared.named:
+        return Succession()
+    suspects = [name for name in deleted if objects_of(topic, name) is None]
+    in_use = set(declared.identity.beside)
+    for name, reply in queues.items():
+        stored = QueueDefinition.of(reply)
+        state = await _described(cluster, topic, deadline, name)
+        is_same = name not in declared.identity.beside and _has_handler(declared, name, stored)
+        if state.consumers and is_same:
+            return Succession(name, refusal=_is_running(declared, name), is_temporary=True)
+        if state.consumers or not (is_same or objects_of(topic, name) is None):
+            in_use |= {name, *stored.names}
+        elif is_same or (stored.handler and any(it.position or it.ahead for it in state.progress)):
+            suspects.insert(0, name)
+    for name in suspects:
+        if name not in in_use:
+            refusal = _is_unclear(declared, name)
+            return Succession(name, refusal=refusal, is_temporary=name in queues)
+    return Succession()
+
+
+async def _finished_by_deleted(
+    cluster: ClusterClient, topic: str, deadline: float
+) -> dict[str, tuple[Range, ...]]:
+    """Return the deleted queues that had finished messages which the topic still has."""
+    replies = await ask_all(cluster, lambda number: ListSubscriptions(number, topic), deadline)
+    if not (rows := [row for reply in replies for row in reply.deleted]):
+        return {}
+    logs = (await cluster.topic(topic, deadline)).partitions
+    offsets = await list_offsets(cluster, topic, deadline)
+    starts = {logs[number].log_id: bounds.log_start for number, bounds in offsets.items()}
+    kept = {
+        row.name: tuple(run for run in row.finished if run.end > starts.get(run.log, run.end))
+        for row in rows
+    }
+    return {name: runs for name, runs in kept.items() if runs}
+
+
 def _is_within(run: Range, runs: tuple[Range, ...]) -> bool:
     """Whether one of these runs, which are in order, includes another."""
     at = bisect_right(runs, (run.log, run.first), key=attrgetter("log", "first"))
@@ -238,32 +292,25 @@ def _other_names(name: str, queues: dict[str, OpenReply]) -> list[str]:
     return sorted(found - {name})
 
 
-def _queue_with_same_handler(declared: DeclaredQueue, queues: dict[str, OpenReply]) -> str:
-    """Find the newest queue whose work a new one would repeat."""
-    if declared.config.renamed_from:
-        return declared.config.renamed_from if declared.config.renamed_from in queues else ""
-
-    def is_same(name: str, stored: QueueDefinition) -> bool:
-        if stored.handler != declared.handler or declared.functions is not None:
-            return stored.handler == declared.handler
-        if (objects := objects_of(declared.topic, name)) is not None:
-            return objects == declared.identity.objects
-        return stored.handler_values == declared.identity.values
-
+def _predecessor(declared: DeclaredQueue, queues: dict[str, OpenReply]) -> str:
+    """Find the queue that a new one is known to continue."""
+    if declared.config.renamed_from in queues:
+        return declared.config.renamed_from
     stored = {name: QueueDefinition.of(reply) for name, reply in queues.items()}
-    same = [name for name in stored if is_same(name, stored[name])]
-    return max(same, key=lambda name: stored[name].created_ms, default="")
+    if declared.functions is None:  # a rollback to a name that was deleted
+        found = [name for name in stored if declared.name in stored[name].names]
+    else:
+        found = [name for name in stored if stored[name].handler == declared.handler]
+    return max(found, key=lambda name: stored[name].created_ms, default="")
 
 
-def _queues_with_other_values(declared: DeclaredQueue, queues: dict[str, OpenReply]) -> list[str]:
-    """Return the queues of other programs whose handler differs only in its values."""
-    return [
-        name
-        for name, reply in queues.items()
-        if QueueDefinition.of(reply).handler == declared.handler
-        and objects_of(declared.topic, name) is None
-        and not declared.config.renamed_from
-    ]
+def _has_handler(declared: DeclaredQueue, name: str, stored: QueueDefinition) -> bool:
+    """Whether another queue has the same handler, bound to the same objects or values."""
+    if stored.handler != declared.handler:
+        return False
+    if (objects := objects_of(declared.topic, name)) is not None:
+        return objects == declared.identity.objects
+    return stored.handler_values == declared.identity.values
 
 
 async def _difference(
@@ -276,7 +323,8 @@ async def _difference(
 ) -> str:
     """Return why a queue is not the other one under a new name; "" if it may be."""
     stored = QueueDefinition.of(opened)
-    if declared.config.renamed_from == other and declared.functions is None:
+    is_known = declared.config.renamed_from == other or declared.name in stored.names
+    if is_known and declared.functions is None:
         return ""
     if not declared.handler or stored.handler not in ("", declared.handler):
         return str(second_queue_error(declared.topic, declared.name, other))
@@ -335,15 +383,15 @@ def _is_running(declared: DeclaredQueue, other: str) -> str:
 
 def _is_unclear(declared: DeclaredQueue, other: str) -> str:
     return (
-        f"The stopped queue {other} of {declared.topic} has the handler of {declared.name} with"
-        f" other values, so {declared.name} may repeat its work. If it replaces {other}, add"
-        f" renamed_from={other!r}. If both are to get every message, add start='earliest'."
+        f"The queue {other} of {declared.topic} no longer runs, and the new queue {declared.name}"
+        f" would repeat the messages that it has finished. If {declared.name} replaces it, add"
+        f" renamed_from={other!r}. If {declared.name} is to get every message, add"
+        " start='earliest'."
     )
 
 
 def _is_midway(declared: DeclaredQueue, other: str) -> str:
     return (
-        f"The queue {other} of {declared.topic} has the same handler as {declared.name}, and has"
-        f" finished some messages before earlier ones. To rename it, first let the workers of"
-        f" {other} finish those. If both are to get every message, add observer=True."
+        f"The queue {other} of {declared.topic} has finished some messages before earlier ones. To"
+        f" rename it to {declared.name}, first let the workers of {other} finish those."
     )

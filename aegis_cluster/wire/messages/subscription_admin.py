@@ -353,16 +353,29 @@ class UnclaimedTasks(Message):
     starts: tuple[StartOffset, ...]
 
 
+class DeletedQueue(Message):
+    """What a deleted queue had finished."""
+
+    topic: Text
+    name: Text
+    finished: tuple[Range, ...]
+
+
 class ListedSubscriptions(Message):
     subscriptions: tuple[ListedSubscription, ...]
     unclaimed: tuple[UnclaimedTasks, ...] = ()
+    deleted: tuple[DeletedQueue, ...] = ()
 
 
 class ListSubscriptions(ListRequest[ListedSubscriptions]):
-    """List the subscriptions in one partition of `__subscriptions`."""
+    """List the subscriptions in one partition of `__subscriptions`.
+
+    deleted_of: a topic whose deleted queues to list as well.
+    """
 
     api = Api.SUBSCRIPTION_LIST
     home = SUBSCRIPTIONS_TOPIC
+    deleted_of: TopicName | UnsetType = UNSET
 
 
 class AgedLog(Message):
