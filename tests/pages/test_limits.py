@@ -40,7 +40,7 @@ TOLD = {
     "size of a task with a delay, `id` or `unique` name": limits.TASK_VALUE_BYTES_MAX,
     "progress size": f"{limits.TASK_PROGRESS_BYTES_MAX // limits.KIB} KB",
     "functions with their own metrics, per queue": limits.TASK_FUNCTIONS_COUNTED_MAX,
-    "[workflow](workflows.md#limits) history": limits.WORKFLOW_ENTRIES_MAX,
+    "[workflow](../guides/workflows.md#limits) history": limits.WORKFLOW_ENTRIES_MAX,
     "unfinished unique tasks per topic": limits.TASK_UNIQUE_NAMES_MAX,
     "awaited tasks per topic": limits.TASKS_WATCHED_MAX,
     "running or retrying tasks per queue": limits.SUBSCRIPTION_UNSETTLED_MAX,

@@ -41,7 +41,6 @@ nav:
       - docs/guides/messaging.md
       - docs/guides/serialization.md
       - docs/guides/tasks.md
-      - docs/guides/queues.md
       - docs/guides/workflows.md
       - docs/guides/web.md
       - docs/guides/django.md
@@ -69,7 +68,6 @@ nav:
       - docs/reference/messaging.md
       - docs/reference/tasks.md
       - docs/reference/queues.md
-      - docs/reference/workflows.md
       - docs/reference/kafka.md
       - docs/reference/streams.md
       - docs/reference/views.md
