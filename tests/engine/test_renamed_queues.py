@@ -116,6 +116,18 @@ def test_only_the_user_knows_what_a_new_queue_is_for(play, remedy, sent, handler
     play(test)
 
 
+def test_a_deleted_queue_is_forgotten_with_its_messages(play):
+    async def test(engine):
+        await engine.alter_topic("mails", retention="20s")
+        await deploy(engine, "old", closure("a"), 1)
+        await engine.persistent_subscription("mails", "old").delete()
+        await asyncio.sleep(60)
+        await deploy(engine, "new", closure("a"), 2)
+        assert SENT == [1, 2]
+
+    play(test)
+
+
 def test_a_rollback_to_a_deleted_name_repeats_nothing(play):
     async def test(engine):
         await deploy(engine, "old", closure("a"), 1)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
+from itertools import chain
 
 import msgspec
 import pytest
@@ -12,7 +14,7 @@ from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.client.admin import moves
 from aegis_cluster.client.admin.status import cluster_status
 from aegis_cluster.client.connection.cluster import ClusterClient
-from aegis_cluster.client.connection.coordinators import ask_coordinator, list_groups
+from aegis_cluster.client.connection.coordinators import ask_all, ask_coordinator, list_groups
 from aegis_cluster.client.read.many_groups import describe_all
 from aegis_cluster.errors import AegisError, Forbidden, NotReady
 from aegis_cluster.monitoring.explain import gather
@@ -27,6 +29,7 @@ from aegis_cluster.wire.messages.hosted import (
 from aegis_cluster.wire.messages.moves import AskMoves, Assignment, Reassign
 from aegis_cluster.wire.messages.records import AskStatus, StepDown
 from aegis_cluster.wire.messages.recovery import AskInventory
+from aegis_cluster.wire.messages.subscription_admin import ListSubscriptions
 from aegis_cluster.wire.protocol import Api
 from tests.security.acl import native
 from tests.security.acl.cluster import allow, keyed
@@ -230,3 +233,22 @@ def test_hidden_dead_letters_are_forbidden_and_not_absent():
             cluster.run(
                 "ann", lambda engine: engine.persistent_subscription("t", "s").dead_letters()
             )
+
+
+def test_deleted_queues_are_listed_only_to_those_who_may_see_them():
+    async def delete(engine):
+        for topic, name in ("t", "s"), ("t", SECRET), (SECRET, "s"):
+            async with engine.persistent_subscription(topic, name) as queue:
+                pass
+            await queue.delete()
+
+    async def deleted(engine):
+        requests = [partial(ListSubscriptions, deleted_of=topic) for topic in ("t", SECRET)]
+        replies = [await ask_all(engine.cluster, it, engine.deadline(None)) for it in requests]
+        return [(row.topic, row.name) for reply in chain(*replies) for row in reply.deleted]
+
+    with keyed(nodes=1) as cluster:
+        cluster.topics("t", SECRET)
+        cluster.run("admin", delete)
+        cluster.enforce(allow("ann", "read", "topic", "t") + allow("ann", "read", "queue", "s"))
+        assert cluster.run("ann", deleted) == [("t", "s")]
