@@ -139,6 +139,33 @@ def test_a_rollback_to_a_deleted_name_repeats_nothing(play):
     play(test)
 
 
+@pytest.mark.parametrize("options", [{}, {"start": "earliest"}])
+@pytest.mark.parametrize(("deleted", "kept"), [("old", "new"), ("new", "old")])
+def test_what_a_deleted_name_had_finished_is_not_repeated(play, deleted, kept, options):
+    async def test(engine):
+        code = {"old": options, "new": {"renamed_from": "old"}}
+        for number, name in enumerate(["old", "new", deleted]):
+            await deploy(engine, name, closure("a"), number, **code[name])
+        await engine.persistent_subscription("mails", deleted).delete()
+        await deploy(engine, kept, closure("a"), 3, **code[kept])
+        assert SENT == [0, 1, 2, 3]
+
+    play(test)
+
+
+def test_a_name_that_was_reset_and_deleted_has_finished_nothing(play):
+    async def test(engine):
+        await deploy(engine, "old", closure("a"), 1)
+        await deploy(engine, "new", closure("a"), renamed_from="old")
+        await engine.publish("mails", 2)
+        await engine.persistent_subscription("mails", "old").reset("latest")
+        await engine.persistent_subscription("mails", "old").delete()
+        await deploy(engine, "new", closure("a"))
+        assert SENT == [1, 2]
+
+    play(test)
+
+
 def test_a_new_queue_starts_beside_a_running_one_and_its_old_name(play):
     async def test(engine):
         await deploy(engine, "old", closure("a"), 1)

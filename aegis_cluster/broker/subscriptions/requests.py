@@ -378,10 +378,12 @@ def _list(
     )
     deleted = tuple(
         subscription_admin.DeletedQueue(
-            *key, tuple(messages.Range(*run) for run in periods.finished_in(left))
+            *key,
+            left.periods[-1].token,
+            tuple(messages.Range(*run) for run in periods.finished_in(left)),
         )
         for key, left in coordinator.state_machine.table.left.items()
-        if key.topic == request.deleted_of
+        if key.topic == request.deleted_of and left.periods
     )
     return subscription_admin.ListedSubscriptions(tuple(rows), unclaimed, deleted)
 

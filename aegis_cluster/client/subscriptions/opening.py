@@ -14,7 +14,7 @@ from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
 from aegis_cluster.client.subscriptions.definitions import QueueDefinition
 from aegis_cluster.client.subscriptions.descriptions import RULE_OF
 from aegis_cluster.client.subscriptions.renaming import Succession, take_over
-from aegis_cluster.errors import ConfigError, Forbidden
+from aegis_cluster.errors import ConfigError, Forbidden, SubscriptionNotFound
 from aegis_cluster.limits import SUBSCRIPTION_INHERITED_MAX
 from aegis_cluster.wire.messages.subscriptions import FailedBefore, OpenSubscription
 
@@ -55,6 +55,8 @@ async def open_queue(
     if succession.finished:
         await _take_over_progress(calls, succession, rules, deadline)
     before = QueueDefinition.of(opened)
+    if predecessor is not None and before.names:
+        await _tell_other_names(calls, succession, before.names, deadline)
     changes = declared.compare(opened.rules, before)
     changed = {name: text for name, text in changes.changed.items() if name not in inherited}
     if changed and changes.error is not None:
@@ -74,6 +76,18 @@ async def open_queue(
         with suppress(Forbidden):  # a worker need not be allowed to change its queue
             return await calls.update(opened, rules, [], deadline, definition)
     return opened
+
+
+async def _tell_other_names(
+    calls: SubscriptionCalls, succession: Succession, names: dict[str, str], deadline: float
+) -> None:
+    """Let a rollback find the work of this queue even after its deletion."""
+    for name, _ in succession.names:
+        other = SubscriptionCalls(calls.cluster, calls.topic, name)
+        with suppress(Forbidden, SubscriptionNotFound):
+            opened = await other.open("look", deadline)
+            definition = replace(QueueDefinition.of(opened), names=names).encode()
+            await other.update(opened, opened.rules, [], deadline, definition)
 
 
 async def _take_over_progress(

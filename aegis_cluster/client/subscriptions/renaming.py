@@ -37,7 +37,7 @@ from aegis_cluster.wire.task_header import function_of
 if TYPE_CHECKING:
     from aegis_cluster.client.connection.cluster import ClusterClient
     from aegis_cluster.client.subscriptions.definitions import DeclaredQueue
-    from aegis_cluster.wire.messages.subscription_admin import SubscriptionState
+    from aegis_cluster.wire.messages.subscription_admin import DeletedQueue, SubscriptionState
     from aegis_cluster.wire.messages.subscriptions import OpenReply, Range
 
 LEAVING_S: Final = 12.0
@@ -168,8 +168,7 @@ async def _without_tasks(
     cluster: ClusterClient, declared: DeclaredQueue, deadline: float
 ) -> Succession:
     """Find what was finished under other names, in a topic that has only plain messages."""
-    is_own_start = declared.functions is None and "start" in declared.named
-    if not declared.config.renamed_from and (is_own_start or not declared.handler):
+    if not (declared.config.renamed_from or declared.handler):
         return Succession()
     topic = declared.topic
     described = partial(_described, cluster, topic, deadline)
@@ -178,8 +177,19 @@ async def _without_tasks(
             return Succession()
     queues = await queues_of(cluster, topic, deadline)
     is_new = declared.name not in queues
+    gone: list[DeletedQueue] = []
     if not is_new:
         names = _other_names(declared.name, queues)
+        family = QueueDefinition.of(queues[declared.name]).names
+        if family.get(declared.name) == queues[declared.name].token:
+            deleted = await _deleted_queues(cluster, topic, deadline)
+            gone = [it for it in deleted.values() if family.get(it.name) == it.token]
+    elif (
+        declared.functions is None
+        and "start" in declared.named
+        and not declared.config.renamed_from
+    ):
+        return Succession()
     elif other := _predecessor(declared, queues):
         if refusal := await _difference(cluster, declared, other, queues[other], True, deadline):
             return Succession(other, refusal=refusal)
@@ -190,16 +200,20 @@ async def _without_tasks(
         return Succession()
     if declared.functions is None:
         names = [name for name in names if name not in declared.identity.beside]
-    if not names:
+    if not (names or gone):
         return Succession()
     states = await map_concurrently(described, names)
     for name, state in zip(names, states, strict=True):
         if state.consumers:
             return Succession(name, refusal=_is_running(declared, name), is_temporary=True)
+    finished = tuple(run for state in states for run in state.finished or ())
+    finished += tuple(run for queue in gone for run in queue.finished)
     if not is_new:
         own = (await described(declared.name)).finished or ()
-        if all(_is_within(run, own) for state in states for run in state.finished or ()):
+        if all(_is_within(run, own) for run in finished):
             return Succession()
+    if not names:
+        return await _after_deleted(cluster, gone[0], finished, deadline)
     progress = states[0].progress
     is_exact = states[0].finished is not None
     if not is_exact and any(it.ahead or it.replayed for it in progress):
@@ -214,7 +228,7 @@ async def _without_tasks(
         queues[names[0]] if is_new else None,
         may_continue=True,
         starts=tuple(starts),
-        finished=tuple(run for state in states for run in state.finished or ()),
+        finished=finished,
         names=tuple((name, queues[name].token) for name in names),
     )
 
@@ -231,12 +245,9 @@ async def _without_predecessor(
 ) -> Succession:
     """Continue a deleted queue, or refuse a new one that may be another under a new name."""
     topic = declared.topic
-    deleted = await _finished_by_deleted(cluster, topic, deadline)
-    if (other := declared.config.renamed_from) in deleted:
-        logs = (await cluster.topic(topic, deadline)).partitions
-        ends = {run.log: run.end for run in deleted[other] if not run.first}
-        starts = tuple(StartOffset(it.log_id, ends.get(it.log_id, 0)) for it in logs)
-        return Succession(other, may_continue=True, starts=starts, finished=deleted[other])
+    deleted = await _deleted_queues(cluster, topic, deadline)
+    if (other := deleted.get(declared.config.renamed_from or "")) is not None:
+        return await _after_deleted(cluster, other, other.finished, deadline)
     if declared.name in deleted or "start" in declared.named:
         return Succession()
     suspects = [name for name in deleted if objects_of(topic, name) is None]
@@ -258,9 +269,18 @@ async def _without_predecessor(
     return Succession()
 
 
-async def _finished_by_deleted(
+async def _after_deleted(
+    cluster: ClusterClient, other: DeletedQueue, finished: tuple[Range, ...], deadline: float
+) -> Succession:
+    logs = (await cluster.topic(other.topic, deadline)).partitions
+    ends = {run.log: run.end for run in finished if not run.first}
+    starts = tuple(StartOffset(it.log_id, ends.get(it.log_id, 0)) for it in logs)
+    return Succession(other.name, may_continue=True, starts=starts, finished=finished)
+
+
+async def _deleted_queues(
     cluster: ClusterClient, topic: str, deadline: float
-) -> dict[str, tuple[Range, ...]]:
+) -> dict[str, DeletedQueue]:
     """Return the deleted queues that had finished messages which the topic still has."""
     replies = await ask_all(cluster, lambda number: ListSubscriptions(number, topic), deadline)
     if not (rows := [row for reply in replies for row in reply.deleted]):
@@ -268,11 +288,11 @@ async def _finished_by_deleted(
     logs = (await cluster.topic(topic, deadline)).partitions
     offsets = await list_offsets(cluster, topic, deadline)
     starts = {logs[number].log_id: bounds.log_start for number, bounds in offsets.items()}
-    kept = {
-        row.name: tuple(run for run in row.finished if run.end > starts.get(run.log, run.end))
+    return {
+        row.name: row
         for row in rows
+        if any(run.end > starts.get(run.log, run.end) for run in row.finished)
     }
-    return {name: runs for name, runs in kept.items() if runs}
 
 
 def _is_within(run: Range, runs: tuple[Range, ...]) -> bool:
@@ -295,7 +315,7 @@ def _other_names(name: str, queues: dict[str, OpenReply]) -> list[str]:
 def _predecessor(declared: DeclaredQueue, queues: dict[str, OpenReply]) -> str:
     """Find the queue that a new one is known to continue."""
     if declared.config.renamed_from in queues:
-        return declared.config.renamed_from
+        return declared.config.renamed_from or ""
     stored = {name: QueueDefinition.of(reply) for name, reply in queues.items()}
     if declared.functions is None:  # a rollback to a name that was deleted
         found = [name for name in stored if declared.name in stored[name].names]

@@ -358,6 +358,7 @@ class DeletedQueue(Message):
 
     topic: Text
     name: Text
+    token: Text
     finished: tuple[Range, ...]
 
 
