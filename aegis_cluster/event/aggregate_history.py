@@ -176,8 +176,9 @@ def edit_refusal(kind: type[AggregateRoot], stream: str, edit: str) -> str:
     """Return why a snapshot from before an edit may not stand in for hidden events."""
     return (
         f"{kind.__name__} cannot be loaded from {stream!r}: its first events are hidden or removed,"
-        " and their snapshot was taken with other attributes, methods or upcasters. If its state"
-        f" is still right, give the class keep_snapshots={[*kind.keep_snapshots, edit]}."
+        " and their snapshot was taken with other attributes, methods or upcasters, or by 0.7"
+        " under another Python. If its state is still right, give the class"
+        f" keep_snapshots={[*kind.keep_snapshots, edit]}."
         f" `store.configure({stream!r})` shows hidden events again while they are stored."
     )
 

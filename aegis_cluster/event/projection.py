@@ -130,7 +130,8 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         undoes its writes and logs it; `"dead_letter"` also sends it to the topic `dead_letter`, by
         default `<name>.dead`.
     on_edit: an edit of the projection or of the upcasters rebuilds the tables, if the store has all
-        events. With `"refuse"`, that takes a higher `revision`.
+        their events. With `"refuse"`, that takes a higher `revision`. With `"rebuild"`, erased,
+        deleted and truncated events do not prevent it.
     keep: the edit after which the rows are still right, as a refusal has named it.
 
     Raises `ConfigError`, and `Misuse` for a projection without a name or with async methods.
@@ -425,7 +426,7 @@ class ProjectionRunner(BackgroundPart, BackgroundActivity):
         if writer.rules.changes(stored, current, frozenset()):
             position = str(writer.checkpoint)
             obstacle = await obstacle_to_rebuild(
-                self._projection, self._target, self._continuity, position
+                writer.rules, self._target, self._continuity, position
             )
             verdict = writer.rules.judge(stored, current, frozenset(), position, obstacle)
             if verdict.action == "refuse":

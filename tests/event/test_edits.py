@@ -48,6 +48,49 @@ def test_an_edited_projection_is_rebuilt_but_not_in_turns(engine, tmp_path):
         total(totals(1, revision=2), on_edit="warn")
 
 
+@pytest.mark.parametrize(
+    ("withdraw", "why"),
+    [
+        (lambda store, keys: keys.destroy("ann"), "events of 'a' are erased"),
+        (lambda store, keys: store.delete("a"), "events of 'a' are deleted"),
+        (lambda store, keys: store.delete("a", for_ever=True), "events of 'a' are deleted"),
+        (lambda store, keys: store.configure("a", max_count=1), "'a' are deleted or truncated"),
+        (lambda store, keys: store.configure("a", max_count=2), None),
+        (lambda store, keys: store.configure("a-new", max_count=2), None),
+        (lambda store, keys: (keys.destroy("bob"), store.delete("b")), None),
+        (lambda store, keys: keys.destroy("eve"), None),
+    ],
+)
+def test_an_edit_drops_no_results_of_erased_or_hidden_events(engine, tmp_path, withdraw, why):
+    def total(factor, revision=1, **options):
+        class Totals(StateProjection):
+            name, streams, event_types = "totals", "a*", ("Paid",)
+
+            def fold(self, state, event):
+                return (state or 0) + factor * (event.data or 0)
+
+        Totals.revision = revision
+        with sync.ProjectionRunner(store, Totals(), tmp_path / "t.db", **options) as runner:
+            runner.catch_up()
+            return runner.state("a")
+
+    keys = SubjectKeys(tmp_path / "keys.db")
+    store = sync.EventStore(engine, partitions=2, subject_keys=keys)
+    store.append("a", [Event("Paid", 5, subject="ann"), Event("Paid", 1)])
+    store.append("a-note", Event("Noted", 1, subject="eve"))
+    store.append("b", Event("Paid", 7, subject="bob"))
+    assert total(1) == 6
+    withdraw(store, keys)
+    if why is None:
+        assert total(2) == 12
+        return
+    with pytest.raises(Misuse, match=f"{why}.*revision = 2") as caught:
+        total(2)
+    assert total(2, keep=re.findall(r"keep='(\w+)'", str(caught.value))) == 6
+    assert total(3, on_edit="rebuild") != 6
+    assert total(4, revision=2) != 6
+
+
 class InMemory:
     """A target without tables, for a projection without `drop`."""
 

@@ -17,12 +17,14 @@ from aegis_cluster.event.projections.edits import (
     lack_of_drop,
     lower_revision,
 )
+from aegis_cluster.event.projections.withdrawn import withdrawn_events
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.continuity import CheckpointStatus
     from aegis_cluster.event.projections.base import (
         Projection,
     )
+    from aegis_cluster.event.projections.edits import EditRules
     from aegis_cluster.event.store import EventStore
 
 
@@ -61,6 +63,10 @@ class ProjectionContinuity:
         read = [number for number, offset in checkpoint.offsets.items() if offset]
         return bool((await self.status(checkpoint)).reason) or await self.has_lost(read)
 
+    async def withdrawn_events(self) -> str:
+        chosen = Filter.of(self._projection.streams, self._projection.event_types)
+        return await withdrawn_events(self._store, chosen)
+
     def loss_error(self, status: CheckpointStatus) -> OffsetOutOfRange:
         text = (
             f"Projection {self._projection.name!r} stops, and its tables are unchanged."
@@ -88,11 +94,20 @@ class ProjectionContinuity:
 
 
 async def obstacle_to_rebuild(
-    projection: Projection, target: object, continuity: ProjectionContinuity, position: str
+    rules: EditRules, target: object, continuity: ProjectionContinuity, position: str
 ) -> str:
+    """Return why an edit alone may not rebuild the tables; empty if it may."""
+    projection = rules.projection
     if await continuity.lacks_applied_events(Checkpoint.of(position)):
         return (
             "The store no longer has all events that the tables were built from. To do without"
             f" their results, {HOW_TO_REBUILD}."
         )
-    return lack_of_drop(projection, target)
+    if lack := lack_of_drop(projection, target):
+        return lack
+    if rules.on_edit is None and (withdrawn := await continuity.withdrawn_events()):
+        return (
+            f"A rebuild could change its results, because {withdrawn}. To rebuild it all the same,"
+            f" give it revision = {projection.revision + 1}."
+        )
+    return ""

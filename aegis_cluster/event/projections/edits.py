@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
+from aegis_cluster.basics.fingerprints.upgrades import is_from_other_python
 from aegis_cluster.client.plans import short_id
 from aegis_cluster.event.projections.base import Projection
 
@@ -37,7 +38,10 @@ class EditRules(NamedTuple):
         coming: the types of the events that are to be applied next.
         """
         difference = stored.lack(current, coming) or stored.difference(current, coming)
-        changes = ("its functions, streams or event types were edited",) * stored.is_edited(current)
+        edit = "its functions, streams or event types were edited"
+        if is_from_other_python(stored.code):
+            edit = "its code may have changed, because 0.7 ran it under another Python"
+        changes = (edit,) * stored.is_edited(current)
         return changes + (f"the tables were built {difference}",) * bool(difference)
 
     def judge(

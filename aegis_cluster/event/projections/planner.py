@@ -63,9 +63,11 @@ class ProjectionPlanner(Planner):
         noted, note = rows.get(note_name("decoding", self.name), (None, ""))
         stored = self._writer.renewed(Decoding.read(note)) if noted == revision else self._decoding
         coming = await self._coming_types(stored, checkpoint)
-        obstacle = await obstacle_to_rebuild(
-            self._projection, self._target, self._continuity, position
-        )
+        obstacle = ""
+        if self._rules.changes(stored, self._decoding, coming):
+            obstacle = await obstacle_to_rebuild(
+                self._rules, self._target, self._continuity, position
+            )
         plan = self._decide(revision, stored, coming, str(checkpoint), obstacle)
         if plan.outcome == "recomputed":
             if (objection := await self._continuity.objection(progress)) is not None:
