@@ -200,6 +200,21 @@ def test_a_retired_mirror_holds_the_erasure_until_it_is_forgotten(shop):
     assert len(feed(shop)) == 8
 
 
+def test_a_standby_sees_that_the_erasure_has_ended(shop):
+    connector, mirror = running(shop), shop.mirror()
+    assert mirror.start() is None
+    shop.settle(connector, mirror)
+    mirror.stop()
+    connector.stop()
+    holder, standby = running(shop, **MASK), version(shop, **MASK)
+    assert standby.start() is None
+    shop.until("it shows the erasure", lambda: standby.part.state.erasing)
+    assert shop.mirror().start() is None
+    wait_until_erased(shop, holder)
+    wait_until_erased(shop, standby)
+    assert standby.part.state.role == "waiting"
+
+
 def test_a_queue_holds_the_erasure(shop):
     deploy(shop)
 

@@ -30,3 +30,18 @@ def test_only_sources_and_named_files_count(tmp_path, wanted):
                 return seen
 
     assert {root / name for name in asyncio.run(first_change())} == {tmp_path / wanted}
+
+
+def test_no_file_is_watched_twice(tmp_path, monkeypatch):
+    watched = []
+
+    async def no_changes(folder, **_):
+        watched.append(folder)
+        for change in ():
+            yield change
+
+    monkeypatch.setattr("aegis_cluster.cli.runner.reload.awatch", no_changes)
+    root = tmp_path / "app"
+    (root / "sql").mkdir(parents=True)
+    asyncio.run(Sources(root, [root / "sql/views.sql", tmp_path / "shop.toml"]).watch(print))
+    assert watched == [root, tmp_path]

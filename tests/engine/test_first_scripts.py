@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from aegis_cluster.client.read.offsets import list_offsets
 from aegis_cluster.errors import ConfigError, InvalidBatch
 from aegis_cluster.event import Event, EventStore
 from aegis_cluster.stream import StreamProcessor, Sum
@@ -35,6 +36,23 @@ def test_latest_is_the_moment_of_the_call(run, monkeypatch, topic, options, is_b
         subscriber = engine.subscribe(topic, **options)
         await engine.publish("news", "new", timestamp=datetime(2001, 1, 1, tzinfo=UTC))
         await asyncio.sleep(1)
+        assert [message.payload for message in await subscriber.poll(timeout=5)] == ["new"]
+
+    run(work)
+
+
+def test_a_publish_waits_for_a_slow_lookup_of_latest(run, monkeypatch):
+    async def slow(*arguments, **options):
+        await asyncio.sleep(0.5)
+        return await list_offsets(*arguments, **options)
+
+    monkeypatch.setattr("aegis_cluster.client.read.latest.list_offsets", slow)
+
+    async def work(engine):
+        await engine.create_topic("news")
+        await engine.publish("news", "old")
+        subscriber = engine.subscribe("news")
+        await engine.publish("news", "new")
         assert [message.payload for message in await subscriber.poll(timeout=5)] == ["new"]
 
     run(work)

@@ -84,6 +84,21 @@ def test_every_way_of_closing_raises_a_failure_that_nobody_has_seen(run, end):
         run(work)
 
 
+@pytest.mark.parametrize("ending", [asyncio.CancelledError, KeyError])
+def test_a_failure_that_nobody_has_seen_hides_no_other_exception(run, ending):
+    async def work(engine):
+        await engine.create_topic("t")
+        with pytest.raises(ending):  # noqa: PT012
+            async with engine.producer(request_timeout="3s") as producer:
+                await (await producer.send("t", "first"))
+                await engine.delete_topic("t")
+                producer.post("t", "lost")
+                await asyncio.sleep(70)
+                raise ending
+
+    run(work)
+
+
 def test_closing_does_not_raise_a_failure_again(run):
     async def work(engine):
         await engine.create_topic("t")

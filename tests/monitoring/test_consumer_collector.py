@@ -21,6 +21,7 @@ from aegis_cluster.errors import Forbidden, Misuse
 from aegis_cluster.event import Event, EventStore, Projection, ProjectionRunner
 from aegis_cluster.http.metrics.consumers import consumer_metrics
 from aegis_cluster.monitoring import lookup
+from aegis_cluster.monitoring.causes import remarks
 from aegis_cluster.monitoring.consumer_collector import collector_of
 from aegis_cluster.monitoring.health import consumer_problems
 from aegis_cluster.monitoring.states import STUCK_S, summary_of
@@ -468,6 +469,7 @@ def test_a_queue_that_holds_old_work_is_named(cluster, capsys, state):
     tasks = look(cluster)["mails/send"].tasks
     assert tasks.retention_used > 1
     assert tasks.held_seconds > 30
+    assert "old_work" in [finding.code for finding in remarks(look(cluster)["mails/send"], [])]
 
 
 def test_a_paused_queue_is_stopped_and_not_stuck(cluster):

@@ -178,6 +178,14 @@ def test_usual_values_are_not_read_back(value):
     )  # fmt: skip
 
 
+@pytest.mark.parametrize(
+    ("value", "again"), [([1], [1, 2]), ((), (1,)), ({"a": 1}, {"a": 1, "b": 2}), ([[]], [[1]])]
+)
+def test_a_container_that_would_come_back_larger_differs(value, again):
+    assert checking.differences(value, again)
+    assert not checking.differences(again, again)
+
+
 def test_a_model_that_changes_after_its_first_publish_is_checked_again():
     tree = Tree([Tree()])
     to_row(tree, 5)

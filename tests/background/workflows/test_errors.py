@@ -174,6 +174,12 @@ def test_a_moved_class_is_found_and_no_other_takes_its_place():
         rebuild_error(data.replace(b"CardDeclined", b"CardRefusing"))
 
 
+def test_a_renamed_class_is_found_by_its_alias(monkeypatch):
+    monkeypatch.setitem(globals(), "CardRefusing", CardDeclined)
+    stored = encode_error(CardDeclined()).replace(b"CardDeclined", b"CardRefusing")
+    assert type(rebuild_error(stored)) is CardDeclined
+
+
 def test_the_first_attempt_gets_the_error_from_storage(aegis, tasks):
     seen = []
 

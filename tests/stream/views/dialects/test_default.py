@@ -54,6 +54,11 @@ def test_the_dialect_of_release_07_is_recognized(tmp_path, shop, dialect, expect
     assert results(tmp_path, shop, {"a": HALF, "b": QUARTER}) == expected
 
 
+def test_a_chosen_dialect_is_never_exchanged_for_the_other(tmp_path, shop):  # noqa: F811
+    with pytest.raises(ConfigError, match="SQLite says"):
+        results(tmp_path, shop, {"v": "SELECT total // 2 AS n FROM orders"}, "source")
+
+
 def test_a_replaced_file_starts_only_once_the_later_one_has_stopped(tmp_path, shop):  # noqa: F811
     async def work():
         async with started(tmp_path, shop, {"v": HALF}) as views:
