@@ -1,4 +1,4 @@
-"""The plan of a queue whose code cannot even call a run that has begun."""
+"""The plan of a queue for runs that have begun in other code."""
 
 import pytest
 
@@ -19,3 +19,23 @@ def test_a_run_that_the_code_cannot_call_is_not_replayed(aegis, name):
 
     (warning,) = warnings_of(aegis, new)
     assert warning.startswith("The new code could not run 1 of the waiting tasks")
+
+
+def test_code_that_failed_after_a_marker_fits_its_correction(aegis):
+    tasks = TaskQueue("orders", engine=aegis.engine)
+    has_bug = True
+
+    @tasks.workflow(max_deliveries=1)
+    async def order() -> int:
+        tasks.current_job.changed("discounts")
+        if has_bug:
+            raise ZeroDivisionError
+        return await tasks.current_job.step("charge", int, "7")
+
+    run = order.enqueue_blocking()
+    aegis.run_until_idle(tasks, allow_failures=True)
+    has_bug = False
+    assert warnings_of(aegis, tasks) == ()
+    run.retry()
+    aegis.run_until_idle(tasks)
+    assert run.result() == 7

@@ -16,6 +16,7 @@ from aegis_cluster.backup import log_copy
 from aegis_cluster.backup.reader import Backup
 from aegis_cluster.backup.restore import staging
 from aegis_cluster.backup.restore.directory import restore_directory
+from aegis_cluster.backup.restore.logs import SavedCluster
 from aegis_cluster.backup.restore.metadata import replicas_for, table_for
 from aegis_cluster.cli.app import run
 from aegis_cluster.client.connection.cluster import ClusterClient
@@ -172,6 +173,16 @@ def test_users_are_taken_over_and_nothing_about_the_old_nodes():
     new = table_for(old, [replace(node, node=1, incarnation="new")], None)
     assert (new.users, new.next_log_id, [*new.nodes]) == (old.users, 40, [1])
     assert (new.removed, new.states, new.is_moving) == ({}, {}, False)
+
+
+@pytest.mark.parametrize(("replicas", "follows"), [(None, True), (1, False)])
+def test_a_restored_topic_gains_replicas_unless_the_restore_names_them(site, replicas, follows):
+    with site.open(site.old) as engine:
+        engine.create_topic("orders")
+        engine.backup(site.backups)
+    old = SavedCluster(Backup(open_archive(site.backups))).table
+    new = table_for(old, [NodeInfo(1, "new", "node-1", "127.0.0.1", 7100, 1, "boot")], replicas)
+    assert ("orders" in new.following) == follows
 
 
 @pytest.mark.slow

@@ -205,3 +205,17 @@ def test_wrong_arguments_are_rejected_at_once(build):
     app = StreamProcessor(None, "app")
     with pytest.raises(ConfigError):
         build(app, app.table("in"))
+
+
+@pytest.mark.parametrize(
+    ("key", "foreign_key", "words"),
+    [(7, "7", "can find no partner"), ("7", 7, "can find no partner"), ("a  ", "a", "in spaces")],
+)
+def test_a_foreign_key_that_misses_only_by_its_form_is_refused(key, foreign_key, words):
+    app = StreamProcessor(None, "app")
+    users = app.source("users").key_by("id").to_table()
+    app.table("orders").join(users, lambda order, user: 1, on="user").sink("out")
+    driver = TopologyTestDriver(app)
+    driver.pipe("users", {"id": key})
+    with pytest.raises(ProcessingFailed, match=words):
+        driver.pipe("orders", {"user": foreign_key}, key="a")
