@@ -33,7 +33,7 @@ from django.utils.module_loading import import_string
 
 from aegis_cluster.background.scheduling.schedule import Schedule
 from aegis_cluster.background.worker import Worker
-from aegis_cluster.basics import arguments
+from aegis_cluster.basics import arguments, signatures
 from aegis_cluster.basics.arguments import is_unicode
 from aegis_cluster.basics.options import check_names, duration, invalid_option
 from aegis_cluster.client.session import ACTIVE_SANDBOXES
@@ -190,6 +190,7 @@ class TaskBackend(BaseTaskBackend):
         **when: Any,
     ) -> Schedule:
         self.validate_task(found := task_at(task))
+        check_call(found, args, kwargs or {})
         call = {"task": task, "args": list(args), "kwargs": dict(kwargs or {})}
         if found.priority:
             call["priority"] = found.priority
@@ -232,6 +233,7 @@ class TaskBackend(BaseTaskBackend):
         """Store a task durably. Raises `InvalidTask`, and the errors of `engine.publish`."""
         self.validate_task(task)
         task_at(task.module_path)
+        check_call(task, args, kwargs)
         run_after = task.run_after and task.run_after.astimezone(UTC)
         record = TaskRecord(
             task.module_path,
@@ -464,6 +466,15 @@ def task_at(path: str) -> Task:
     if not isinstance(task, Task):
         raise InvalidTask(f"{path} is not the path of a task. {hint}")
     return task
+
+
+def check_call(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    """Raise `TypeError` for arguments that a task does not take."""
+    context = [None] * task.takes_context
+    try:
+        signatures.signature(task.func, follow_wrapped=False).bind(*context, *args, **kwargs)
+    except TypeError as error:
+        raise TypeError(f"The call does not fit {task.module_path}: {error}.") from None
 
 
 def as_json(value: object) -> Any:

@@ -17,7 +17,8 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from django.tasks import task_backends
+from django.tasks import TaskResult, task_backends
+from django.tasks.exceptions import InvalidTask
 from django.tasks.signals import task_started
 from msgspec.structs import replace
 
@@ -25,12 +26,13 @@ from aegis_cluster.background.worker import Worker
 from aegis_cluster.client import tracing
 from aegis_cluster.client.session import ACTIVE_SANDBOXES
 from aegis_cluster.client.subscriptions import letter_headers
+from aegis_cluster.client.subscriptions.declining import Declined
 from aegis_cluster.client.subscriptions.failures import class_of, texts_of
 from aegis_cluster.client.subscriptions.handlers import Interrupted
 from aegis_cluster.client.subscriptions.postponing import Postpone
 from aegis_cluster.client.subscriptions.runner import TimeLimitExceeded
 from aegis_cluster.errors import ConfigError, LockLost
-from aegis_cluster.integrations.django.backend import DEAD, QUEUE, TaskBackend, as_json
+from aegis_cluster.integrations.django.backend import DEAD, QUEUE, TaskBackend, as_json, check_call
 from aegis_cluster.integrations.django.calling import (
     UNSTORABLE,
     allow_for_records,
@@ -99,11 +101,15 @@ class Executor:
         record = self._begun(job)
         final_errors: tuple[type[BaseException], ...] = ()
         try:
-            result = self._backend.result_of(record)
+            result = self._accepted(record)
             final_errors = options_of(result.task).give_up_on
             task_started.send(type(self._backend), task_result=result)
             value = call(result)
-        except Interrupted, Postpone:  # the attempt may be given back without being counted
+        except (
+            Declined,
+            Interrupted,
+            Postpone,
+        ):  # such an attempt may not be counted
             raise
         except BaseException as error:
             if not is_late() and class_of(error) not in UNREPORTED:
@@ -113,6 +119,15 @@ class Executor:
             raise
         if not is_late():
             self._succeed(job, record, value)
+
+    def _accepted(self, record: TaskRecord) -> TaskResult:
+        """Raises `Declined` for a call that only a worker with other code can make."""
+        try:
+            result = self._backend.result_of(record)
+            check_call(result.task, result.args, result.kwargs)
+        except (InvalidTask, TypeError) as error:
+            raise Declined(str(error).removesuffix(".")) from None
+        return result
 
     def _begun(self, job: Any) -> TaskRecord:
         """Return the record of a task whose attempt begins now."""

@@ -256,7 +256,17 @@ class Contract(SimpleTestCase):
         queue = engine.persistent_subscription("tasks.default", "django")
         wait_until(lambda: "not the path of a task" in str(queue.dead_letters()), "it is refused")
 
+    def test_a_call_waits_for_a_worker_whose_code_takes_it(self):
+        engine = task_backends["hasty"].engine
+        for name, why in ("newer", "cannot be imported"), ("picky", "missing a required"):
+            call = engine.enqueue("tasks-hasty.default", {"task": f"{__name__}.{name}"})
+            wait_until(lambda c=call, why=why: why in str(c.status().waiting_reason), "it waits")
+            with mock.patch.dict(globals(), {name: echo}):
+                assert call.result(timeout=60) == [[], {}]
+
     def test_wrong_calls(self):
+        with self.assertRaisesMessage(TypeError, "does not fit"):
+            picky.enqueue("value", language="de")
         for unknown in ("", 123, "tasks.default:x", "tasks.no:x", "0" * 32, "2" * 32, "9" * 32):
             with self.assertRaises(TaskResultDoesNotExist):
                 echo.get_result(unknown)
@@ -276,6 +286,7 @@ class Contract(SimpleTestCase):
             ({"queues": {"idel": {}}}, "did you mean idle"),
             ({"result_ttl": 0}, "result_ttl = 0"),
             ({"schedules": {"s": {"task": "no.such", "every": 1}}}, "cannot be imported"),
+            ({"schedules": {"s": {"task": picky.module_path, "every": 1}}}, "does not fit"),
         ):
             (error,) = type(task_backends["default"])("x", entry(**options)).check()
             assert words in error.msg
