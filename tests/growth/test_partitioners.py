@@ -3,6 +3,7 @@
 import pytest
 
 from aegis_cluster import Background, sync, versions
+from aegis_cluster.broker.records import produce
 from aegis_cluster.client.publish.many import PartitionedMessage
 from aegis_cluster.cluster import growth, partitioners
 from aegis_cluster.errors import InvalidTopic
@@ -164,6 +165,18 @@ def test_a_native_producer_does_not_guess_where_kafkas_keys_go_after_one_partiti
         await engine.publish("clicks", "new", key="k")
         assert (await described(engine, "clicks")).settings.partitioner == "crc32"
 
+    in_cluster(work, nodes=1)
+
+
+@pytest.mark.usefixtures("with_kafka")
+def test_an_idempotent_kafka_producer_is_known_by_its_gateway(monkeypatch):
+    async def work(_, engine):
+        await engine.create_topic("clicks")
+        await engine.publish("clicks", "old", key="k")
+        with pytest.raises(InvalidTopic, match="cannot grow yet"):
+            await engine.alter_topic("clicks", partitions=3)
+
+    monkeypatch.setattr(produce, "_unfenced_kind", lambda _: "kafka")
     in_cluster(work, nodes=1)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import random
@@ -208,6 +209,8 @@ def test_a_restore_holds_only_a_few_chunks_at_a_time(site, monkeypatch):
 def test_enforced_acls_come_back_with_keys_and_an_administrator(orders, monkeypatch):
     for words in ("add --user ann --allow all --cluster", "enable --without-keys"):
         assert run(["acl", *words.split(), "--bootstrap", str(orders.old)]) == 0
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"a long password\n")))
+    assert run(["user", "add", "bob", "--bootstrap", str(orders.old)]) == 0
     with orders.open(orders.old) as engine:
         for had_keys in (False, None, True):
             with monkeypatch.context() as patch:
@@ -218,6 +221,7 @@ def test_enforced_acls_come_back_with_keys_and_an_administrator(orders, monkeypa
         said = orders.restore("--into", new, "--backup", *options.split())
         assert load_nodes(new)[0].config.has_keys == has_keys
         assert "administrators in its ACLs: ann." in said
+        assert "the passwords and tokens of bob are restored" in said
         assert ("act as ann" if has_keys else "has full access") in said
         assert (new / "nodes/keys/clients/ann.pub").exists() == has_keys
 
