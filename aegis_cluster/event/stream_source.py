@@ -11,10 +11,12 @@ from aegis_cluster.errors import Forbidden, Misuse
 from aegis_cluster.event.log import TOPIC, EventLog
 from aegis_cluster.event.reading import Reading
 from aegis_cluster.event.upcaster_notes import upcast_types
+from aegis_cluster.event.withdrawn import withdrawn_events
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.event.model import Event
+    from aegis_cluster.event.names import Filter
     from aegis_cluster.event.reading import Upcaster
     from aegis_cluster.wire.records import RecordColumns
 
@@ -25,9 +27,11 @@ class EventDecoder:
     """Reads events as a store does.
 
     store: None stands for the store that the reader's engine has in `topic`.
+    streams: those from which steps compute their state. None for a view, which keeps its rows.
     """
 
-    def __init__(self, store: object, topic: str = TOPIC) -> None:
+    def __init__(self, store: object, topic: str = TOPIC, streams: Filter | None = None) -> None:
+        self._streams = streams
         given: Any = async_object_of(store) if isinstance(store, Blocking) else store
         if given is not None:
             arguments.instance(given, EventLog, "store", "give an EventStore")
@@ -52,6 +56,13 @@ class EventDecoder:
         except Forbidden:  # the start names the rights that it needs
             return
         self.bypassed_types = frozenset() if self.reading.upcasters else noted
+
+    async def withdrawn(self, engine: StreamingEngine) -> str:
+        """Describe events that a second reading would lack; "" if there are none."""
+        if self._streams is None:
+            return ""
+        log = self._store or EventLog(engine, self.topic, subject_keys=self.reading.keys)
+        return await withdrawn_events(log, self._streams)
 
     def decode(
         self, partition: int, batch: RecordColumns, wanted: Callable[[str], bool]

@@ -152,11 +152,11 @@ def events(
     from aegis_cluster.event.names import Filter
     from aegis_cluster.event.stream_source import EventDecoder
 
-    wanted = Filter.of(pattern, None).wants_stream
-    decoder = EventDecoder(store)
+    streams = Filter.of(pattern, None)
+    decoder = EventDecoder(store, streams=streams)
 
     def read(batch: MessageBatch) -> Iterator[Read]:
-        for event in decoder.decode(batch.partition, batch.columns, wanted):
+        for event in decoder.decode(batch.partition, batch.columns, streams.wants_stream):
             value = {
                 "stream": event.aggregate_id,
                 "version": event.version,

@@ -1,12 +1,19 @@
 """Every reader sees what the store sees, or stops; and what is erased is nowhere."""
 
+import sqlite3
 from contextlib import closing
 
 import pytest
 
 from aegis_cluster import sync
 from aegis_cluster.cli import app as cli
-from aegis_cluster.errors import ConfigError, Misuse, ProcessingFailed, SubjectErased
+from aegis_cluster.errors import (
+    ConfigError,
+    Misuse,
+    ProcessingFailed,
+    SubjectErased,
+    TopologyChanged,
+)
 from aegis_cluster.event import (
     ERASED,
     AggregateRoot,
@@ -15,7 +22,7 @@ from aegis_cluster.event import (
     SubjectKeyMissing,
     SubjectKeys,
 )
-from aegis_cluster.stream import events
+from aegis_cluster.stream import Sum, TableSink, events
 from tests.waiting import WAIT_MAX_S
 
 pytestmark = pytest.mark.usefixtures("quiet")
@@ -246,3 +253,38 @@ def test_an_erasure_at_a_place_without_keys_is_refused(keys):
     keys.destroy("ann", missing_ok=True)
     keys.destroy("bob")
     assert keys.status("bob") == "destroyed"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("withdraw", "why"),
+    [
+        (lambda store, keys: keys.destroy("ann"), "events of 'ann' are erased"),
+        (lambda store, keys: store.delete("ann"), "events of 'ann' are deleted"),
+        (lambda store, keys: (keys.destroy("bob"), store.delete("bob")), None),
+    ],
+)
+def test_an_edited_processor_keeps_the_results_of_withdrawn_events(
+    connect, keys, tmp_path, withdraw, why
+):
+    def total(factor, **options):
+        app = sync.StreamProcessor(engine, "app", **options)
+        fields = {"n": Sum(lambda event: factor * bool(event["data"]))}
+        counts = app.source(events("a*", store=store)).aggregate(fields, name="counts")
+        counts.sink(TableSink(tmp_path / "report.db", "counts"))
+        with app.start() as running:
+            running.finish()
+        with closing(sqlite3.connect(tmp_path / "report.db")) as db:
+            return db.execute("SELECT sum(n) FROM counts").fetchone()[0]
+
+    with connect() as engine:
+        store = register(engine, keys)
+        assert total(1) == 2
+        withdraw(store, keys)
+        if why is None:
+            assert total(10) == 20
+            return
+        with pytest.raises(TopologyChanged, match=f"not computed again because {why}"):
+            total(10)
+        assert total(1) == 2
+        assert total(10, revision=1) in (10, 20)

@@ -17,7 +17,7 @@ from aegis_cluster.event.projections.edits import (
     lack_of_drop,
     lower_revision,
 )
-from aegis_cluster.event.projections.withdrawn import withdrawn_events
+from aegis_cluster.event.withdrawn import withdrawn_events
 
 if TYPE_CHECKING:
     from aegis_cluster.client.read.continuity import CheckpointStatus

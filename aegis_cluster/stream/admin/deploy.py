@@ -82,6 +82,7 @@ from aegis_cluster.wire.values import unpack
 
 if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
+    from aegis_cluster.event.stream_source import EventDecoder
     from aegis_cluster.ids import TopicPartition
     from aegis_cluster.stream.deployments.layout import TopicLayout
     from aegis_cluster.stream.settings import ProcessorSettings
@@ -147,7 +148,8 @@ async def _decided(
     decisions = _Decisions(_Inspection(app, topology, settings, stored, coming, outdated))
     await engine.list_topics()
     with decisions.check():
-        await _prepare_event_sources(engine, topology)
+        for events in _event_sources(topology):
+            await events.prepare(engine)
         catalogs = await check_catalogs(engine, topology, is_preview=is_preview)
         decisions.warnings += catalogs.warnings
         decisions.ways = await catalogs.ways()
@@ -221,10 +223,10 @@ async def _moves(engine: StreamingEngine, topology: Topology) -> dict[str, str]:
     return moves
 
 
-async def _prepare_event_sources(engine: StreamingEngine, topology: Topology) -> None:
+def _event_sources(topology: Topology) -> Iterator[EventDecoder]:
     for node in topology.nodes:
         if isinstance(node.spec, Source) and node.spec.reader and node.spec.reader.events:
-            await node.spec.reader.events.prepare(engine)
+            yield node.spec.reader.events
 
 
 def _with_way(step: StepPlan, way: str | None) -> StepPlan:
@@ -520,12 +522,21 @@ class _Inspection:
             is_at_failure(stored, self._positions),
         )
         comparison = DeploymentComparison(self._topology, self._settings, stored, status)
+        if withdrawn := await self._withdrawn_events(comparison.recomputed_from):
+            status = status._replace(withdrawn=withdrawn)
+            comparison = DeploymentComparison(self._topology, self._settings, stored, status)
         if comparison.plan.refusals and comparison.has_edits and not self._outdated:
             letters = self._settings.dead_letter_topic(self._app.id)
             if corrected := await corrected_steps(self._app, self._topology, stored, letters):
                 status = status._replace(corrected=corrected)
                 return DeploymentComparison(self._topology, self._settings, stored, status)
         return comparison
+
+    async def _withdrawn_events(self, topics: Collection[str]) -> str:
+        for events in _event_sources(self._topology):
+            if events.topic in topics and (withdrawn := await events.withdrawn(self._engine)):
+                return withdrawn
+        return ""
 
     def _require_deployable(self) -> None:
         stored = self._stored

@@ -76,6 +76,8 @@ class DeploymentStatus(NamedTuple):
     """Whether the application has made no progress since its stored failure."""
     corrected: frozenset[str] = frozenset()
     """The steps that have sent a message to the dead letters, which passes now."""
+    withdrawn: str = ""
+    """Describes erased or hidden events of a source that a recomputation would read."""
 
 
 class StepDecision(NamedTuple):

@@ -110,6 +110,8 @@ def obstacle(
     for name in sorted(diff.recomputed):
         if decisions[name].action != "filled":
             return decisions[name].detail
+    if status.withdrawn:
+        return status.withdrawn
     if lacking := table_losses.incomplete_sinks(diff, status, fill):
         return f"{listed(lacking)} has rows that the sources no longer give"
     if not fill.topics and not diff.new_outputs:

@@ -152,6 +152,11 @@ class DeploymentComparison:
         )
 
     @property
+    def recomputed_from(self) -> tuple[str, ...]:
+        """The sources that are read again if steps give up their state."""
+        return self.deployment.fill.topics if self._diff.recomputed else ()
+
+    @property
     def has_edits(self) -> bool:
         """Whether the functions of streams have changed."""
         return bool(
