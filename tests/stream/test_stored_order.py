@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import sqlite3
 from collections import Counter
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
 
 from aegis_cluster import Message
 from aegis_cluster.client.message import from_ms
-from aegis_cluster.stream import Count, StreamProcessor, Totals
+from aegis_cluster.stream import Count, StreamProcessor, Sum, TableSink, Totals
 from aegis_cluster.stream.runtime.stored_order import HeldRuns
 from aegis_cluster.stream.stores.state import MemoryStore, TaskState
 from aegis_cluster.testing import TopologyTestDriver
@@ -146,11 +148,13 @@ class JoinModel:
         self.count += count
 
     def processor(self, **settings):
+        return self.pairs(0, **settings).sink("out")
+
+    def pairs(self, wait, **settings):
         app = StreamProcessor(self.engine, "app", state_dir=self.directory, **settings)
         table = TABLES[self.table][0](app, app.source("rows"))
         orders = app.source("orders").key_by("key")
-        pairs = orders.join(table, lambda order, row: [order["number"], row], how="left", wait=0)
-        return pairs.sink("out")
+        return orders.join(table, lambda order, row: [order["number"], row], how="left", wait=wait)
 
     async def check(self):
         results = await read(self.engine, "out", len(self.wanted))
@@ -174,6 +178,33 @@ def test_a_record_gets_the_row_of_the_moment_at_which_it_was_stored(place, tmp_p
                 await until(lambda: second.stats.tasks)
                 await shop.store(15)
                 await shop.check()
+
+    place.run_with_engine(work)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("table", "change"), [*((table, "edit") for table in TABLES), ("plain", "revision")]
+)
+def test_a_recomputed_join_gives_the_rows_of_the_first_time(place, tmp_path, table, change):
+    async def work(engine):
+        async def computed(factor=1, **settings):
+            pairs = shop.pairs(None, **settings).key_by(lambda pair: pair[0])
+            rows = pairs.aggregate({"row": Sum(lambda pair: factor * (pair[1] or 0))}, name="rows")
+            async with await rows.sink(TableSink(tmp_path / "out.db", "pairs")).start() as running:
+                await running.finish()
+            with closing(sqlite3.connect(tmp_path / "out.db")) as db:
+                return {int(key): row // factor for key, row in db.execute("SELECT * FROM pairs")}
+
+        shop = JoinModel(engine, table, tmp_path)
+        await shop.create()
+        await engine.publish("rows", {"number": -1, "key": "z", "is_gone": False}, key="z")
+        await engine.publish("orders", {"number": -1, "key": "y"})
+        assert await computed() == {-1: 0}
+        await shop.store(40)
+        wanted = {number: row or 0 for number, row in shop.wanted.items()} | {-1: 0}
+        assert await computed() == wanted
+        assert await (computed(2) if change == "edit" else computed(revision=1)) == wanted
 
     place.run_with_engine(work)
 

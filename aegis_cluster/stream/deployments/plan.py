@@ -244,7 +244,9 @@ def _compared(
     changes = diff(stored, named, settings, status.missing_rows, recomputed)
     # A fill makes the waiting records again, so it gets a topic without them.
     needed = {step.topic for step in stored.steps if step.is_live or step.name in changes.kept}
-    if abandoned := (status.undrained - needed) & named.repartitions.keys():
+    # A join's task that has seen later stamps could no longer sort the fill's records.
+    used = status.undrained.union(named.ordered if recomputed else ())
+    if abandoned := (used - needed) & named.repartitions.keys():
         named = with_stored_names(topology, stored, abandoned=abandoned)
         changes = diff(stored, named, settings, status.missing_rows, recomputed)
     return changes
@@ -417,15 +419,19 @@ def _failure(diff: Diff) -> Failure | None:
 
 
 def _table_times(diff: Diff, status: DeploymentStatus) -> tuple[dict[str, int], dict[str, int]]:
-    """Return `table_ends` and `table_deadlines`. A join keeps them as long as its state, so that a
-    backfill gives the same results."""
+    """Return `table_ends` and `table_deadlines`. A join keeps them as long as its table's topics,
+    so that a backfill or a recomputation gives the same results."""
+    sources = {*diff.stored.sources}
+    known = {*diff.kept} | {
+        name for name in diff.recomputed if table_topics(diff.topology, diff.nodes[name]) <= sources
+    }
     ends, deadlines = (
-        {name: time for name, time in times.items() if name in diff.kept}
+        {name: time for name, time in times.items() if name in known}
         for times in (diff.stored.table_ends, diff.stored.table_deadlines)
     )
     for name, node in diff.nodes.items():
         topics = table_topics(diff.topology, node)
-        if not topics or name in ends or (name in diff.kept and name not in deadlines):
+        if not topics or name in ends or (name in known and name not in deadlines):
             continue
         if times := [status.last_stored[topic] for topic in topics & status.last_stored.keys()]:
             ends[name] = min(1 + max(times), deadlines.get(name, NEVER))
