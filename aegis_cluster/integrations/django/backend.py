@@ -474,7 +474,7 @@ def check_call(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> No
     try:
         signatures.signature(task.func, follow_wrapped=False).bind(*context, *args, **kwargs)
     except TypeError as error:
-        raise TypeError(f"The call does not fit {task.module_path}: {error}.") from None
+        raise TypeError(f"{task.module_path} does not fit this call: {error}.") from None
 
 
 def as_json(value: object) -> Any:

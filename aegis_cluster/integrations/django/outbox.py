@@ -123,11 +123,10 @@ class Outbox:
         """
         if len(task.value or b"") > CHECKED_BYTES:
             self._check_size(task)
-        self._create_table()
         row = _row_model()(
             aggregatetype=task.topic, aggregateid=task.name, type=self._type, payload=task.to_json()
         )
-        self._rows().bulk_create([row])
+        self._insert(row)
 
         def send() -> None:
             self._send_at_commit(task)
@@ -137,6 +136,24 @@ class Outbox:
             transaction.on_commit(_AtCommit(task, send), using=self._database)
         else:  # Django does not signal a manual commit
             then()
+
+    def _insert(self, row: Any) -> None:
+        connection = db.connections[self._database]
+        connection.ensure_connection()
+        # A transaction of SQLite that has read, if only the list of tables, waits for no other
+        # writer. With manual commits none has begun yet, and releasing a savepoint would commit.
+        if connection.vendor == "sqlite" and connection.connection.in_transaction:
+            try:
+                with transaction.atomic(using=self._database):
+                    self._rows().bulk_create([row])
+                return
+            except db.OperationalError as error:
+                if "no such table" not in str(error):
+                    raise
+            _execute_create(connection)
+        else:
+            self._create_table()
+        self._rows().bulk_create([row])
 
     def find(self, task_id: str) -> PlannedTask | None:
         """Return a task whose row is still there."""

@@ -16,6 +16,7 @@ from django.conf import settings
 from django.db import connection, transaction
 from django.tasks import default_task_backend, task
 from django.tasks.exceptions import TaskResultDoesNotExist
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from aegis_cluster import ConfigError, MessageTooLarge
@@ -111,9 +112,19 @@ class Transactions(TestCase):
         assert [planned.id for planned in rows()] == ids[1:]
         assert run_until(*map(note.get_result, ids[1:])) == ["after sending", "after the commit"]
 
+    def test_enqueuing_reads_nothing_before_it_writes(self):
+        """SQLite would fail at once instead of waiting for another writer."""
+        for text in "creates the table", "finds it":
+            with transaction.atomic(), CaptureQueriesContext(connection) as queries:
+                assert default_task_backend.cancel(note.enqueue(text).id)
+        verbs = [query["sql"].split()[0] for query in queries]
+        assert "SELECT" not in verbs[: verbs.index("INSERT")]
+
     def test_a_manual_commit(self):
         transaction.set_autocommit(False)
         try:
+            note.enqueue("rolled back")
+            connection.rollback()
             result = note.enqueue("manual")
             connection.commit()
         finally:
