@@ -29,10 +29,6 @@ class AffectedProcessor(NamedTuple):
     effect: str
     stops: bool = False
 
-    @property
-    def moves_state(self) -> bool:
-        return _MOVES in self.effect
-
 
 async def affected_processors(engine: StreamingEngine, topic: str) -> list[AffectedProcessor]:
     """Return the processors with this source whose stored topologies the user may read."""
