@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from aegis_cluster.stream.deployments.deployment import Deployment
 
 _TOPOLOGY: Final = ".__topology.changelog"
-_MOVES: Final = "moves the state of"
 
 
 class AffectedProcessor(NamedTuple):
@@ -68,7 +67,7 @@ def _effect(stored: Deployment, topic: str) -> tuple[str, bool]:
             return f"stops: the state of {names} cannot follow its live table to other tasks", True
         return "rebuilds its live tables and views from its state, and then goes on", False
     if names := ", ".join(step.name for step in steps if not step.is_automatic):
-        return f"finishes the earlier records, {_MOVES} {names}, and goes on", False
+        return f"finishes the earlier records, moves the state of {names}, and goes on", False
     effect = "finishes the earlier records, and goes on"
     if stored.steps:
         effect += "; its state is behind a repartition topic, and stays in place"
