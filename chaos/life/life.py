@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.cli.app import CommandFailed
 from aegis_cluster.client.message import now_ms
-from aegis_cluster.errors import RequestTimeout
+from aegis_cluster.errors import InvalidTopic, RequestTimeout
 from aegis_cluster.migration.cutover import Cutover
 from aegis_cluster.migration.importer import KafkaImport
 from aegis_cluster.migration.options import ImportOptions
@@ -165,7 +165,13 @@ class Life:
             self.clients.stop(KAFKA_WRITER)
         else:
             self.clients.is_kafka_stale = True
-        said = self._alter(f"--partitions {count}")
+        try:
+            said = self._alter(f"--partitions {count}")
+        except InvalidTopic as error:
+            if have > 1 or "--partitioner" not in str(error):
+                raise
+            self._alter("--partitioner murmur2")  # which it names for these Kafka clients
+            said = self._alter(f"--partitions {count}")
         if "new messages before its older ones" in said:
             self.ledger.allow_disorder(KAFKA_GROUP)
         self.clients.start(KAFKA_WRITER)

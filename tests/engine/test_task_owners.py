@@ -132,7 +132,12 @@ def test_a_worker_of_plain_messages_repeats_none_either(run, name):
         if name == "old":
             await queue(engine, "old").delete()
         await engine.publish("jobs", 2)
-        async with working(engine, "jobs", send, name=name):
+        options = {"renamed_from": "old"} if name == "new" else {}
+        if options:
+            with pytest.raises(ConfigError, match="add renamed_from='old'"):
+                async with working(engine, "jobs", send, name=name):
+                    pass
+        async with working(engine, "jobs", send, name=name, **options):
             await asyncio.sleep(2)
         assert SENT == [1, 2]
 
