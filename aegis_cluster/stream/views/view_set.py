@@ -184,7 +184,6 @@ class ViewSet:
                     await self._replay()
                 for given in self._tables:
                     await self._follow(given)
-                await self._drop_deleted()
                 return
             except Mismatch:
                 self._is_arranged = False
@@ -200,15 +199,6 @@ class ViewSet:
         if log.header.has_hidden_values:
             await self._drop_replaced(given)
         log.flush()
-
-    async def _drop_deleted(self) -> None:
-        """Compact the logs of empty tables, to which the snapshots of an erasure add nothing."""
-        tables = {given: table for given, table in self._tables.items() if given.source.table}
-        if self._has_hidden_values or not any(table.size for table in tables.values()):
-            for given, table in tables.items():
-                if given.log.header.rows and not table.size:
-                    await self._drop_replaced(given)
-                    given.log.flush()
 
     async def _drop_replaced(self, given: LoggedStep) -> None:
         """Compact a whole log now, since the feed's erasure goes on after this commit."""
