@@ -58,7 +58,7 @@ EXEMPT = {
         Sum.remove Sum.result CDCConfig.masked CDCConfig.seen DatabaseSink.write EventStore.decode
         OutboxConfig.is_of OutboxConfig.message
         PersistentSubscription.is_cancelled PersistentSubscription.note_progress
-        ProcessorSettings.of Schedule.enqueue Topology.behind
+        ProcessorSettings.of Schedule.enqueue Schedule.refusal_as_new Topology.behind
         PersistentSubscription.release
         Topology.carries_rows Topology.fed_by Topology.repartition_topic Topology.view_topic
     """,
