@@ -2,11 +2,11 @@
 
 Both are messages of the change feed's `control_topic`, so any client of the cluster can read and
 write them. The *status* and the *tables* of a feed have its name in their keys, so compaction keeps
-the newest ones. Each *command* has its own key. The command `snapshot` waits until a connector
-runs, which carries it out and deletes it. The command `stop` stops all connectors that are running
-or waiting when it is sent. Its sender deletes it at once: these connectors still read it, and
-compaction removes it. The command `rows` (a `RowsRequest`, or *wish*) asks for a snapshot only if
-the feed lacks one; see `snapshot_notes`.
+the newest ones. Each *command* has its own key. The commands `snapshot` and `erase` wait until a
+connector runs, which carries them out and deletes them. The command `stop` stops all connectors
+that are running or waiting when it is sent. Its sender deletes it at once: these connectors still
+read it, and compaction removes it. The command `rows` (a `RowsRequest`, or *wish*) asks for a
+snapshot only if the feed lacks one; see `snapshot_notes`.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ WAITING_S: Final = 30.0
 # The age of a status at which its connector counts as gone.
 SILENT_S: Final = CONNECTOR_SILENT_S
 SNAPSHOT: Final = "snapshot"
+ERASE: Final = "erase"
 STOP: Final = "stop"
 ROWS: Final = "rows"
 
@@ -93,12 +94,14 @@ async def tables_of(engine: StreamingEngine, feed: str) -> dict[ChangeSource, li
     return {ChangeSource(*source): columns for source, columns in listed}
 
 
-async def command(engine: StreamingEngine, feed: str, what: str, table: str = "") -> str:
+async def command(
+    engine: StreamingEngine, feed: str, what: str, table: str = "", **options: bool
+) -> str:
     """Send a command to the connectors of a feed. Returns the command's id."""
     topic = await make_topic(engine, feed)
     name = uuid.uuid4().hex[:12]
     key = f"{COMMAND}/{feed}/{name}"
-    messages = [Message(key=key, payload={"feed": feed, "command": what, "table": table})]
+    messages = [Message(key=key, payload={"feed": feed, "command": what, "table": table} | options)]
     if what == STOP:
         messages.append(Message(key=key, payload=None))
     await engine.publish_many(topic, messages)
@@ -159,8 +162,8 @@ class ConnectorControl:
     """Stops the connector."""
     _done: dict[str, str] = field(default_factory=dict)
     """The results of the latest commands, by id."""
-    _waiting: dict[str, str] = field(default_factory=dict)
-    """The tables of requested snapshots, by the command's key."""
+    _waiting: dict[str, dict[str, Any]] = field(default_factory=dict)
+    """The requests for snapshots and erasures, by their keys."""
     _wishes: dict[str, RowsRequest] = field(default_factory=dict)
     _status: dict[str, Any] = field(default_factory=dict)
     """The last published status."""
@@ -237,8 +240,8 @@ class ConnectorControl:
                 self._wishes[str(message.key)] = msgspec.convert(
                     message.payload.get("wish"), RowsRequest
                 )
-        elif message.payload.get("command") == SNAPSHOT:
-            self._waiting[str(message.key)] = str(message.payload.get("table"))
+        elif message.payload.get("command") in (SNAPSHOT, ERASE):
+            self._waiting[str(message.key)] = message.payload
         elif message.payload.get("command") == STOP and is_new:
             self._stop()
 
@@ -252,10 +255,13 @@ class ConnectorControl:
             await asyncio.sleep(POLL_S)
 
     async def _snapshot(self) -> None:
-        for key, table in list(self._waiting.items()):
+        for key, request in list(self._waiting.items()):
             name = key.rpartition("/")[2]
             try:
-                await self._connector.snapshots.take(table)
+                if request["command"] == ERASE:
+                    await self._connector.erase(accepts_loss=request.get("accept_loss") is True)
+                else:
+                    await self._connector.snapshots.take(str(request.get("table")))
                 self._done[name] = "begun"
             except SourceError as error:
                 self._done[name] = str(error)

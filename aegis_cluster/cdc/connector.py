@@ -333,6 +333,11 @@ class Connector:
         await self.edits.follow(catalog, self._tracker.settings)
         await keeper.note(catalog)
 
+    async def erase(self, *, accepts_loss: bool) -> None:
+        """See `ConnectorEdits.erase`."""
+        await self.edits.erase(self._tracker.settings, accepts_loss=accepts_loss)
+        self._show_erasure(self.edits.erasing)
+
     def _show_erasure(self, text: str | None) -> None:
         self.state.erasing = text
 

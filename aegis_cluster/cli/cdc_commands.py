@@ -33,6 +33,8 @@ from aegis_cluster.monitoring.explain.findings import pluralize
 from aegis_cluster.wire.descriptions import FEED_KIND
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
     from aegis_cluster import StreamingEngine
     from aegis_cluster.cdc.configuration import ConnectorConfig
 
@@ -217,37 +219,82 @@ async def snapshot(engine: StreamingEngine, table: str, feed: str | None, wait: 
     return {"feed": feed, "table": table, "read": wait}, f"feed {feed}: {text}"
 
 
-async def _until_read(
-    engine: StreamingEngine, feed: str, table: str, name: str, bars: ProgressBars
-) -> None:
-    """Wait until the connector has read the table. Raises `SourceError` if the connector does, and
-    `RequestTimeout` if none runs."""
+async def _statuses_after(
+    engine: StreamingEngine, feed: str, name: str, what: str
+) -> AsyncIterator[dict[str, Any]]:
+    """Yield the connector's status again and again, once it has accepted a command. Raises
+    `SourceError` if the connector does, and `RequestTimeout` if none runs."""
     from aegis_cluster.cdc.commands import statuses
 
     # `until()` is the deadline, extended by the time for which the client is throttled.
     until = engine.cluster.delays.moving(engine.deadline(None))
+    outcome = None
     while True:
         state = (await statuses(engine)).get(feed, {})
-        outcome = state.get("commands", {}).get(name)
+        outcome = outcome or state.get("commands", {}).get(name)
         if outcome is None and engine.cluster.now() > until():
             raise RequestTimeout(
-                f"No connector of {feed} has started the snapshot yet. The next one will do it."
+                f"No connector of {feed} has started the {what} yet. The next one will do it."
             )
         if outcome not in (None, "begun"):
             raise SourceError(outcome)
-        progress = state.get("snapshot")
-        if outcome == "begun":
-            is_this_table = (
-                progress is not None and progress["table"].split(".")[-1] == table.split(".")[-1]
-            )
-            _show(bars, progress)
-            if (
-                not is_this_table
-                and not (progress and progress["waiting"])
-                and state.get("is_current")
-            ):
-                return
+        if outcome:
+            yield state
         await asyncio.sleep(LOOK_S)
+
+
+async def _until_read(
+    engine: StreamingEngine, feed: str, table: str, name: str, bars: ProgressBars
+) -> None:
+    async for state in _statuses_after(engine, feed, name, "snapshot"):
+        progress = state.get("snapshot")
+        _show(bars, progress)
+        is_busy = progress and (
+            progress["waiting"] or progress["table"].split(".")[-1] == table.split(".")[-1]
+        )
+        if not is_busy and state.get("is_current"):
+            return
+
+
+@cdc.command()
+@feed_option
+@click.option(
+    "--accept-loss", is_flag=True, help="Also erase rows that no snapshot can bring back."
+)
+@click.option(
+    "--wait/--no-wait", default=True, show_default=False, help="Wait until the erasure is complete."
+)
+@yes_option
+@cluster_command()
+async def erase(
+    engine: StreamingEngine, feed: str | None, accept_loss: bool, wait: bool, yes: bool
+) -> Output:
+    """Erase the rows and values that the database no longer has, such as a deleted customer's.
+
+    The connector reads all tables again. Once all readers have caught up, the feed's history is
+    deleted, and so are the old values in the state of its views and processors.
+
+    \b
+    Example:
+      aegis cdc erase --feed shop
+    """
+    from aegis_cluster.cdc.commands import ERASE, command
+
+    feed = await _one_feed(engine, feed)
+    if not yes:
+        confirm(f"Replace the history of the feed {feed} with the current rows?")
+    name = await command(engine, feed, ERASE, accept_loss=accept_loss)
+    if not wait:
+        return {"feed": feed, "erased": False}, f"feed {feed}: an erasure was requested"
+    shown = set[str]()
+    async for state in _statuses_after(engine, feed, name, "erasure"):
+        if text := state.get("erasing"):
+            if text not in shown:
+                note(text)
+            shown.add(text)
+        elif state.get("role") == "running":
+            break
+    return {"feed": feed, "erased": True}, f"feed {feed}: its history is erased"
 
 
 @cdc.command()

@@ -295,13 +295,12 @@ def test_a_dropped_column_costs_no_history_that_no_snapshot_brings_back(shop):
     shop.insert("orders")
     shop.settle(connector)
     shop.change("ALTER TABLE users DROP COLUMN mail")
-    shop.until("it says so", lambda: "higher revision" in (connector.part.state.erasing or ""))
+    shop.until("it says so", lambda: "--accept-loss" in (connector.part.state.erasing or ""))
+    remedy = re.search("`aegis (.*?)`", connector.part.state.erasing)[1]
+    with pytest.raises(SourceError, match="the rows of orders"):
+        shop.aegis("cdc erase")
     assert "9@mail" in str(feed(shop))
-    connector.stop()
-    (text,) = with_audit(shop, audit, **hiding, revision=1).plan().refusals
-    accepted = re.search(r"accept_loss='(\w+)'", text)[1]
-    connector = with_audit(shop, audit, **hiding, revision=1, accept_loss=accepted)
-    assert connector.start() is None
+    shop.aegis(remedy)
     wait_until_erased(shop, connector)
     assert "@mail" not in str(feed(shop))
 
@@ -322,12 +321,19 @@ def test_a_mirrors_dead_letters_lose_the_values_and_keep_all_else(shop, topic):
     assert all(it.headers["topic"] == "shop" for it in letters)
 
 
-def test_a_processors_dead_letters_hold_the_erasure_until_they_expire(shop):
+@pytest.mark.parametrize("is_rekeyed", [False, True])
+def test_a_processors_dead_letters_hold_the_erasure_until_they_expire(shop, is_rekeyed):
     deploy(shop)
     app = StreamProcessor(None, "app", on_error="dead_letter", state_dir=shop.directory / "state")
-    app.source(changes("shop", "users")).map(lambda _: 1 / 0).sink("out")
+    found = app.source(changes("shop", "users"))
+    if is_rekeyed:  # its letters have only a part of the change
+        found = found.map(lambda change: change["after"]["mail"]).key_by(len)
+        found.process(lambda *_: 1 / 0).sink("out")
+    else:
+        found.map(lambda _: 1 / 0).sink("out")
     shop.run(shop.engine.create_topic("out"))
     shop.run(app.start(shop.engine))
+    shop.until("it has letters", lambda: shop.payloads("app.dead"), every_s=1)
     masked = running(shop, **MASK)
     shop.until("it says so", lambda: "app.dead to expire" in masked.part.state.erasing)
     assert "1@mail" in str(shop.payloads("app.dead"))

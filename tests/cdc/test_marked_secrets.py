@@ -18,8 +18,9 @@ from aegis_cluster.cdc.edits.rejected import RejectedChanges
 from aegis_cluster.cdc.hidden_columns import TableColumns
 from aegis_cluster.cdc.mirror.columns import MirroredColumns
 from aegis_cluster.storage.journal.journal import Journal
+from aegis_cluster.stream.runtime import state_files
 from aegis_cluster.stream.stores.sqlite_store import SqliteStore
-from aegis_cluster.stream.views.input_steps import LoggedStep
+from aegis_cluster.stream.views.view_set import ViewSet
 from aegis_cluster.testing.postgres_server import postgres
 from aegis_cluster.testing.simulator.scheduler import SECOND
 from chaos.servers.mariadb_server import mariadb
@@ -303,15 +304,38 @@ def test_an_erasure_waits_for_the_files_of_a_processor_behind_a_sink(small_shop,
     assert shop.leaks(["mail"]) == []
 
 
-def test_a_view_forgets_the_deleted_rows_of_an_empty_table(small_shop):
+@pytest.mark.parametrize("is_masked", [True, False])
+def test_a_view_forgets_the_deleted_rows_of_an_empty_table(small_shop, is_masked):
     shop = small_shop
     shop.view().start()
     shop.until("it has rows", lambda: "the file contacts.db" in shop.leaks(["mail"]), every_s=1)
     shop.change("DELETE FROM users")
     shop.settle(shop.running_connector)
-    state = with_mask(shop)
-    shop.until("it is erased", lambda: state.erasing is None)
+    if is_masked:
+        state = with_mask(shop)
+        shop.until("it is erased", lambda: state.erasing is None)
+    else:
+        shop.aegis("cdc erase")
     assert shop.leaks(["mail"]) == []
+
+
+def test_a_deleted_customer_is_erased_on_request(small_shop, monkeypatch):
+    monkeypatch.setattr(state_files, "UNUSED_S", 20.0)
+    shop = small_shop
+    shop.change(f"INSERT INTO users (id, mail) VALUES (99, '{shop.secret('gone')}')")
+    shop.change("INSERT INTO orders VALUES (99, 99)")
+    for reader in (shop.debezium(), shop.picky_mirror(), shop.mirror("copy.db"), shop.live_table()):
+        reader.start()
+    retired = shop.view().start()
+    shop.until("it has rows", lambda: "the file contacts.db" in shop.leaks(["gone"]), every_s=1)
+    shop.view().start()
+    retired.stop()
+    assert any("contacts/worker-0" in place for place in shop.leaks(["gone"]))
+    shop.change("DELETE FROM users WHERE id = 99")
+    shop.aegis("cdc erase")
+    assert shop.leaks(["gone"], with_gateways=True) == []
+    users = shop.database.run("SELECT id FROM users ORDER BY id")
+    assert [(row["id"],) for row in shop.rows("contacts.db", "contacts")] == users
 
 
 def hashed(value):
@@ -380,7 +404,9 @@ MISTAKES = {
     "dead letters are left": (
         replacing(RejectedChanges, "_is_erased", lambda *_: False), MASK, ("picky_mirror",),
     ),
-    "a view keeps replaced rows": (replacing(LoggedStep, "_hides", False), MASK, ("view",)),
+    "a view keeps replaced rows": (
+        replacing(ViewSet, "_drop_replaced", no_topics), MASK, ("view",),
+    ),
     "Debezium's topics are left": (
         replacing(connector_edits, "debezium_topics", no_topics), MASK, ("debezium",),
     ),

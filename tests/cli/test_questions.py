@@ -57,6 +57,7 @@ DESTRUCTIVE = [
     ("backup delete", "backups 1", "Remove backup 1 from backups, which leaves 1 backup?"),
     ("backup prune", "backups --keep 1", "Remove backup 1 from backups, which leaves 1 backup?"),
     ("cdc drop-column", "sqlite:shop.db users fax", "fax of users, with all its values"),
+    ("cdc erase", "--feed shop --no-wait", "history of the feed shop"),
     ("cdc remove", "shop.toml", "feed shop"),
     ("cdc remove-mirror", "sqlite:copy.db --feed shop", "copy.db"),
     ("cluster recover", "", "Records from offset 3 on"),

@@ -30,6 +30,7 @@ from aegis_cluster.cdc.edits.decision import (
     only_in_history,
 )
 from aegis_cluster.cdc.edits.erasure import (
+    EVERYTHING,
     Erasure,
     debezium_topics,
     dropped_columns,
@@ -83,7 +84,7 @@ class StoredConnector(msgspec.Struct, frozen=True):
     snapshots, archives: see `Decision`. The snapshots are not complete yet.
     are_requested: the source has recorded these snapshots.
     erasure: None once the feed's history has no value that the definition hides.
-    dropped: the erasure of dropped columns, until it begins.
+    dropped: the erasure of dropped columns, or one on request, until it begins.
     """
 
     feed: str
@@ -375,11 +376,30 @@ class ConnectorEdits:
             return
         self.masked_keys = with_masked_keys(catalog, settings)
         if self._catalog and (columns := dropped_columns(self._catalog, catalog)):
-            async with self._storing:
-                dropped = Erasure.joined(self._next.dropped, columns)
-                await self._store(msgspec.structs.replace(self._next, dropped=dropped))
-            self._has_dropped.set()
+            await self._note_dropped(columns)
         self._catalog = catalog
+
+    async def erase(self, settings: TableSettings, *, accepts_loss: bool) -> None:
+        """Begin to erase all that the database has deleted or replaced. Raises `SourceError`."""
+        if not accepts_loss and (loss := self._loss(settings)):
+            raise SourceError(f"{loss} To erase them too, pass --accept-loss.")
+        await self._note_dropped({EVERYTHING: []})
+
+    async def _note_dropped(self, columns: Mapping[str, Sequence[str]]) -> None:
+        async with self._storing:
+            dropped = Erasure.joined(self._next.dropped, columns)
+            await self._store(msgspec.structs.replace(self._next, dropped=dropped))
+        self._has_dropped.set()
+
+    def _loss(self, settings: TableSettings) -> str:
+        """Return a sentence about the rows that an erasure would lose, if there are any."""
+        stored = self._next
+        captured = filter(stored.definition.source.captures, settings.tables)
+        if lost := only_in_history(
+            stored.definition, captured, (*stored.archives, *stored.released)
+        ):
+            return f"That would delete the rows of {listed(lost)} that only the feed's history has."
+        return ""
 
     async def carry_out(
         self,
@@ -414,14 +434,9 @@ class ConnectorEdits:
             stored = self._next
             if stored.dropped is None:
                 return ""
-            definition = stored.definition
-            captured = filter(definition.source.captures, settings.tables)
-            if lost := only_in_history(definition, captured, (*stored.archives, *stored.released)):
-                return (
-                    f"That would delete the rows of {listed(lost)} that only the feed's history"
-                    f" has. To continue, give {min(stored.dropped.hidden)} a higher revision, and"
-                    " the accept_loss that the start then names."
-                )
+            if not stored.dropped.is_requested and (loss := self._loss(settings)):
+                command = f"aegis cdc erase --feed {self._feed.name} --accept-loss"
+                return f"{loss} To continue, run `{command}`."
             erasure = Erasure.joined(stored.erasure, stored.dropped.hidden)
             await self._store(msgspec.structs.replace(stored, erasure=erasure, dropped=None))
         return ""
@@ -504,11 +519,16 @@ class ConnectorEdits:
         rejected = RejectedChanges(engine, name, erasure)
         of_mirrors, unhandled = await rejected.topics()
         seals = {topic: await seal(engine, topic) for topic in (*published, *unhandled)}
-        seals |= await rejected.forget_keys(self.masked_keys & erasure.hidden.keys())
+        with_keys = self.masked_keys & erasure.hidden.keys()
+        seals |= await rejected.forget_keys(
+            {table.full_name for table in tables} if erasure.is_requested else with_keys
+        )
         seals |= {topic: await rejected.move_others(topic) for topic in of_mirrors}
         if seals:
             erasure = msgspec.structs.replace(erasure, unhandled=tuple(unhandled))
-            again = erasure.hidden if published else ()
+            again: Iterable[str] = erasure.hidden if published else ()
+            if again and erasure.is_requested:
+                again = await tables_to_keep(engine, name, checkpoints.tracker.settings)
             await self._begin_erasing(erasure, erasure.seals | seals, again)
         return bool(seals)
 

@@ -1,4 +1,4 @@
-"""Erases the history that has the values which an edit of a connector hides.
+"""Erases the history of a feed, after an edit that hides values or on request.
 
 The feed is sealed, and all tables are read again, so that the records after the seal have every
 row. Once all readers have passed the seal, the nodes delete the records before it. Topics in
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from aegis_cluster.schemas.catalog import Catalog
     from aegis_cluster.wire.messages.base import Request
 
+EVERYTHING: Final = "*"
+"""The pattern for the tables of an erasure on request."""
 _NO_READERS: Final = {
     "node": "the files of node {}",
     "storage": "remote storage",
@@ -58,7 +60,13 @@ class Erasure(msgspec.Struct, frozen=True):
     position: tuple[int, int] = (0, 0)
     unhandled: tuple[str, ...] = ()
 
+    @property
+    def is_requested(self) -> bool:
+        return EVERYTHING in self.hidden
+
     def __str__(self) -> str:
+        if self.is_requested:
+            return "all tables"
         return ", ".join(f"{', '.join(names)} in {table}" for table, names in self.hidden.items())
 
     @classmethod

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Collection
 from contextlib import aclosing, suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster.cdc.bad_changes import SKIPPED, skipped_changes
@@ -91,7 +91,18 @@ class RejectedChanges:
             is_earlier: bool = (source["lsn"], source["sequence"]) <= self._erasure.position
             is_hidden = source["name"] == self._feed and is_table(table, self._erasure.hidden)
             return is_earlier and is_hidden
-        return False
+        # A step has made it from changes, so it may have values of any table.
+        headers = letter.headers or {}
+        origin = str(headers.get("source") or headers.get("topic")).partition("/")[0]
+        return origin == self._feed or origin.startswith(self._with_state)
+
+    @cached_property
+    def _with_state(self) -> tuple[str, ...]:
+        """How the topics of processors begin that have state of the feed. The records behind such
+        a step do not name their source."""
+        ending = f"{self._feed}.changelog"
+        topics = self._engine.cluster.metadata.topics
+        return tuple(name.removesuffix(ending) for name in topics if name.endswith(f".{ending}"))
 
     async def _letters(self, topic: str) -> AsyncGenerator[list[ReceivedMessage]]:
         engine = self._engine

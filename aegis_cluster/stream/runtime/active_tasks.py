@@ -337,6 +337,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
 
     async def maintain_views(self, *, is_last: bool = False) -> None:
         """Let the tasks that have committed everything tidy and save their files."""
+        self.files.expire(self._workspace)
         for source, task in [*self.items()]:
             is_committed = source not in self.commit_cycle.changed and not task.state.changes
             store = self.stores.get(source)
@@ -362,6 +363,7 @@ class ActiveTasks(dict[TopicPartition, Task]):
             return None
         now = self.engine.cluster.now()
         times = [self._swept_at.get(source, self._begun_at) for source in self.files.in_use]
+        times += self.files.unused_since.values()
         if self.settings.standby_replicas:
             times.append(max(self._begun_at, self.files.copied_at))
         age_ms = round(1_000 * (now - min(times, default=now)))

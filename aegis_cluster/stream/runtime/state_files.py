@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -15,17 +16,23 @@ from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import STREAM_FILE_NAME_BYTES_MAX, STREAM_VIEW_BEHIND_BYTES
 from aegis_cluster.stream.deployments.growth import keys_have_moved
 from aegis_cluster.stream.stores.changelog import copied_here, restore, upgrade_state_file
-from aegis_cluster.stream.stores.sqlite_store import SqliteStore
+from aegis_cluster.stream.stores.sqlite_store import SqliteStore, delete_database
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from aegis_cluster.client.read.subscriber import Subscriber
     from aegis_cluster.engine import StreamingEngine
     from aegis_cluster.stream.deployments.layout import TopicLayout
     from aegis_cluster.stream.stores.changelog import Progress
     from aegis_cluster.stream.stores.sqlite_store import StateFolder
+    from aegis_cluster.stream.views.workspace import Workspace
 
 COPY_S: Final = 2.0
 """The interval between updates of standby copies, in seconds."""
+UNUSED_S: Final = 600.0
+"""An unused file is kept for this long, since its task or its worker may come back."""
+LOOK_S: Final = 2.0
 
 
 @dataclass
@@ -35,6 +42,7 @@ class StateFiles:
     in_use: the tasks that run here, or are being restored.
     restoring, standbys: the tasks that are being restored, and those with a standby copy here.
     copied_at: when the last whole update of the standby copies has begun.
+    unused_since: when each file that no worker uses was first found so.
     """
 
     engine: StreamingEngine
@@ -45,6 +53,9 @@ class StateFiles:
     restoring: dict[str, Progress] = field(default_factory=dict)
     standbys: set[str] = field(default_factory=set)
     copied_at: float = 0.0
+    unused_since: dict[Path, float] = field(default_factory=dict)
+    _looked_at: float = -math.inf
+    _copies: int = 0
     _writing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def open(self, partition: TopicPartition) -> SqliteStore:
@@ -55,12 +66,47 @@ class StateFiles:
     @asynccontextmanager
     async def copy_of(self, partition: TopicPartition) -> AsyncIterator[SqliteStore]:
         """Yield a temporary copy of any task's last committed state."""
-        store = await self._restored(partition, ".copy")
+        self._copies += 1
         try:
-            yield store
+            store = await self._restored(partition, ".copy")
+            try:
+                yield store
+            finally:
+                store.close()
+                store.destroy()
         finally:
-            store.close()
-            store.destroy()
+            self._copies -= 1
+
+    def _path_of(self, partition: TopicPartition, kind: str = "") -> Path:
+        ending = f"-{partition.partition}{kind}.sqlite"
+        return self.folder.path / bounded_name(
+            partition.topic, ending, bytes_max=STREAM_FILE_NAME_BYTES_MAX
+        )
+
+    def expire(self, workspace: Workspace) -> None:
+        """Delete the files that no worker of this machine has used for some time. Nothing updates
+        them, so they would keep values that are erased everywhere else."""
+        now = self.engine.cluster.now()
+        if now < self._looked_at + LOOK_S or self._writing.locked() or self._copies:
+            return
+        self._looked_at = now
+        standbys = (task for task in self.layout.stateful_tasks if str(task) in self.standbys)
+        used = {self._path_of(task) for task in (*self.in_use, *standbys)}
+        used |= {
+            workspace.file_of(task, is_copy=is_copy)
+            for task in self.in_use
+            for is_copy in (False, True)
+        }
+        since = self.unused_since
+        self.unused_since = {}
+        for path in self.folder.files():
+            if path in used:
+                continue
+            if now < since.get(path, now) + UNUSED_S:
+                self.unused_since[path] = since.get(path, now)
+            else:
+                with suppress(OSError):
+                    delete_database(path)
 
     async def _restored(self, partition: TopicPartition, kind: str = "") -> SqliteStore:
         cluster = self.engine.cluster
@@ -76,10 +122,7 @@ class StateFiles:
                 topology.application_id, partition.topic, kept, partition.partition + 1
             )
         identity = f"{cluster.metadata.cluster_id} {info.partitions[partition.partition].log_id}"
-        ending = f"-{partition.partition}{kind}.sqlite"
-        path = self.folder.path / bounded_name(
-            partition.topic, ending, bytes_max=STREAM_FILE_NAME_BYTES_MAX
-        )
+        path = self._path_of(partition, kind)
         # With SQL views, so many committed bytes may stay in memory before they are written.
         store = SqliteStore(path, identity, STREAM_VIEW_BEHIND_BYTES if topology.views else 0)
         name = str(partition)

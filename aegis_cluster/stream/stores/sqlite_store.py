@@ -14,7 +14,7 @@ import logging
 import os
 import sqlite3
 import uuid
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Final
@@ -78,6 +78,18 @@ class StateFolder:
         file.write_text(name, encoding="ascii")
         owners.give(file)
         return name
+
+    def files(self) -> Iterator[Path]:
+        """Yield its databases, and those in the folders of workers that have ended. No worker can
+        take such a folder while its files are yielded."""
+        for folder in sorted(self.path.parent.glob("worker-*")):
+            found = [*folder.glob("*.sqlite"), *folder.glob("views/*.duckdb")]
+            if folder == self.path:
+                yield from found
+            elif found:
+                with suppress(OSError), (folder / "lock").open("r+") as lock:
+                    if system.try_lock(lock.fileno()):
+                        yield from found
 
     def close(self) -> None:
         """Unlock the directory. It may be called again."""
@@ -381,6 +393,9 @@ class SqliteStore:
 
     def destroy(self) -> None:
         """Delete the file."""
-        for ending in ("", "-wal", "-shm"):
-            with suppress(FileNotFoundError):
-                self._path.with_name(self._path.name + ending).unlink()
+        delete_database(self._path)
+
+
+def delete_database(path: Path) -> None:
+    for ending in ("", "-wal", "-shm"):
+        path.with_name(path.name + ending).unlink(missing_ok=True)

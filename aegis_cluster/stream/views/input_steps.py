@@ -278,8 +278,8 @@ class LoggedTableStep(LoggedStep, CapturedStep):
             found = found.filter(pc.is_in(found["part"], pa.array(parts)))
         header = self.log.header
         header.parts = sorted({*header.parts, *parts})
-        if header.applied.sequence and self._hides and "r" in found["op"].unique().to_pylist():
-            header.has_hidden_values = True  # a snapshot may bring a new mask
+        if header.applied.sequence and "r" in found["op"].unique().to_pylist():
+            header.has_hidden_values = True  # a snapshot may be part of an erasure
         self.log.add(changes.with_origins(found, header.deleted, header.deleted_at))
         header.deleted, header.deleted_at = changes.deletion_at(found, len(found) - 1)
 

@@ -82,6 +82,7 @@ class SharedTable(Relation):
     pairs: for a FROM, the last changes, each beside the row that it replaces.
     saved: the position in the input's change log that the DuckDB file has reached.
     version: rises by 1 with each delta, and by more with any other change.
+    has_had_rows: whether the file may have traces of its rows.
     """
 
     def __init__(
@@ -111,6 +112,7 @@ class SharedTable(Relation):
             self.version = state.version
             self.misfit_rows = state.misfit_rows
             self.restore(state.counts)
+        self.has_had_rows = self.size > 0
 
     def state_at(self, position: LogPosition) -> TableState:
         assert position.sequence == self.end
@@ -139,6 +141,7 @@ class SharedTable(Relation):
         converted, query = self.input.converted(changes)
         self._slot.run_over(converted, self.tables.parsed(f"INSERT INTO {self._staged} {query}"))
         self.staged_rows += len(changes)
+        self.has_had_rows |= len(changes) > 0
         if truncated:
             void = (f"(part = {part} AND sequence < {at})" for part, at in truncated.items())
             self.tables.run(f"DELETE FROM {self._staged} WHERE {' OR '.join(void)}")

@@ -136,8 +136,8 @@ class ViewInputStep(LoggedStep):
         else:
             page = Page.decoded(value)
             received = page.changes().drop_columns("sequence")
-            if page.start == 0 and header.applied.sequence and self._hides:
-                header.has_hidden_values = True  # its sender begins again, as after a new mask
+            if page.start == 0 and header.applied.sequence:
+                header.has_hidden_values = True  # its sender begins again, as in an erasure
             self.log.add(changes.of_partition(received, sender))
 
     async def finish(self, mark: int) -> None:

@@ -184,6 +184,7 @@ class ViewSet:
                     await self._replay()
                 for given in self._tables:
                     await self._follow(given)
+                await self._drop_deleted()
                 return
             except Mismatch:
                 self._is_arranged = False
@@ -199,6 +200,17 @@ class ViewSet:
         if log.header.has_hidden_values:
             await self._drop_replaced(given)
         log.flush()
+
+    async def _drop_deleted(self) -> None:
+        """Compact the logs of empty tables, to which the snapshots of an erasure add nothing."""
+        tables = {given: table for given, table in self._tables.items() if given.source.table}
+        are_empty = not any(table.size for table in tables.values())
+        were_used = any(table.has_had_rows for table in tables.values())
+        if self._has_hidden_values or (are_empty and were_used):
+            for given, table in tables.items():
+                if given.log.header.rows and not table.size:
+                    await self._drop_replaced(given)
+                    given.log.flush()
 
     async def _drop_replaced(self, given: LoggedStep) -> None:
         """Compact a whole log now, since the feed's erasure goes on after this commit."""
@@ -351,7 +363,9 @@ class ViewSet:
                 await self._compact(given)
 
     async def _replace_file(self, database: ViewDatabase) -> None:
-        self.close()
+        """Build the file again from the logs. Queries that a source is computing continue."""
+        self._tables = {}
+        self._database = None
         database.destroy()
         self._has_hidden_values = False
         await self._arrange()
