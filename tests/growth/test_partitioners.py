@@ -194,6 +194,22 @@ def test_one_partition_of_native_producers_grows_freely(serves_kafka, idempotent
     in_cluster(work, nodes=1)
 
 
+@pytest.mark.usefixtures("with_kafka")
+@pytest.mark.parametrize("write", [publish_many, post, in_transaction, delayed, named_tasks])
+def test_no_native_write_is_taken_for_kafkas(write):
+    async def work(_, engine):
+        await engine.delete_topic(TOPIC)
+        await engine.create_topic(TOPIC)
+        await write(engine)
+        async with engine.subscribe(TOPIC, start="earliest") as subscriber:
+            await anext(aiter(subscriber))
+        await engine.alter_topic(TOPIC, partitions=3)
+        await publish(engine)
+        assert (await choice(engine))[0] == "murmur2"
+
+    in_cluster(work, nodes=1)
+
+
 def test_a_partitioner_that_is_given_with_a_growth_is_set_first(monkeypatch):
     seen = []
 

@@ -51,13 +51,12 @@ def sample_keys(
         while True:
             begin = LogIndex(max(first, end - step + 1))
             run = log.read(begin, end, RUN_BYTES)
-            for offset, key, is_idempotent in _keys_in(run):
+            for offset, key, seems_native in _keys_in(run):
                 counts = topic.partition_counts[: topic.growth.generation_of(number, offset) + 1]
                 if offset < start:
                     continue
                 if not number and 1 in counts:
-                    # Native producers are idempotent by default, and librdkafka's are not.
-                    has_unplaced |= has_kafka_writers or not is_idempotent
+                    has_unplaced |= has_kafka_writers or not seems_native
                 elif len(found) < KEYS_MAX:
                     found.setdefault(key, counts)
             end, step, size = LogIndex(begin - 1), 2 * step, size + len(run.data)
@@ -87,4 +86,7 @@ def _keys_in(run: ReadResult) -> Iterator[tuple[int, bytes, bool]]:
         if frame.kind is FrameKind.DATA and not (header := batch_header(batch)).is_control:
             columns = decode_columns(bytes(batch))
             pairs = zip(columns.offsets, columns.keys, strict=True)
-            yield from ((offset, key, header.producer_id >= 0) for offset, key in pairs if key)
+            # Native producers are idempotent by default, and librdkafka's are not. Delayed
+            # messages have no producer, but an annotation.
+            seems_native = header.producer_id >= 0 or frame.annotation_size > 0
+            yield from ((offset, key, seems_native) for offset, key in pairs if key)

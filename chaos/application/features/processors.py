@@ -85,7 +85,7 @@ class Totals(Processor):
     def steps(self, app: StreamProcessor) -> Stream:
         orders = app.source("orders")
         if self.has_key_by:
-            orders = orders.key_by(lambda number: self.shop.placed[number].customer)
+            orders = orders.key_by(lambda record: record.key, with_record=True)
         if self.shop.version > 1:
             customers = app.table("customers", name="customers")
             orders = orders.join(
