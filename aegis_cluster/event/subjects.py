@@ -14,6 +14,7 @@ import secrets
 import threading
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from aegis_cluster.basics.text.extras import install_command
@@ -38,8 +39,13 @@ _DESTROY: Final = (
 )
 
 
-class Erased:
-    """Stands for data that cannot be decrypted, because its subject's key was destroyed."""
+class Erased(Enum):
+    """Stands for data that cannot be decrypted, because its subject's key was destroyed.
+
+    As a member of an enum, it keeps its identity in a processor's state and after a `key_by`.
+    """
+
+    ERASED = "ERASED"
 
     def get(self, _name: str, default: Any = None) -> Any:
         """Return `default`, as an empty mapping does, so that `apply` methods can read fields."""
@@ -51,8 +57,10 @@ class Erased:
     def __repr__(self) -> str:
         return "ERASED"
 
+    __str__ = __repr__
 
-ERASED: Final = Erased()
+
+ERASED: Final = Erased.ERASED
 
 
 class SubjectKeys:

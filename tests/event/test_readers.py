@@ -207,6 +207,21 @@ def test_readers_without_keys_raise_when_they_use_the_data(connect, keys, tmp_pa
         assert process()[0] == {"mail": "ann@example.org"}
 
 
+def test_erased_data_passes_a_key_by(connect, keys):
+    with connect() as engine:
+        store = sync.EventStore(engine, partitions=2, subject_keys=keys)
+        for name in ("ann", "bob"):
+            store.append(name, Event("Joined", {"name": name}, subject=name))
+        keys.destroy("ann")
+        seen = []
+        app = sync.StreamProcessor(engine, "app")
+        together = app.source(events("*")).key_by(lambda _: "all")
+        together.process(lambda record, _: seen.append(record.value["data"]), name="all")
+        with app.start() as running:
+            running.finish()
+    assert sorted(seen, key=bool) == [ERASED, {"name": "bob"}]
+
+
 class Household(AggregateRoot):
     def __init__(self):
         self.mails = set()

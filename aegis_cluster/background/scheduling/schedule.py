@@ -205,15 +205,15 @@ class Schedule(BackgroundPart):
 
     async def refusal_as_new(self, store: ScheduleStore) -> str:
         """Return why this schedule must not be created; "" if it may. It is for this package."""
-        if self.message["function"] is None:  # its name may be all that tells its ticks apart
-            return ""
+        if self.message["function"] is None and not self._payload:
+            return ""  # only their names tell such ticks apart
         others = [name for name in await store.names() if (self.topic, name) not in _DECLARED]
         for name, stored in zip(others, await map_concurrently(store.read, others), strict=True):
             headers = _digest(sorted((self._headers | {NAME_HEADER: name}).items()))
             same = self.timing, self.message | {"headers": headers}
             if stored.state and (stored.state.timing, stored.state.message) == same:
                 return (
-                    f"The schedule {name} of {self.topic} makes the same call at the same times, so"
+                    f"The schedule {name} of {self.topic} does the same at the same times, so"
                     f" {self.name} would repeat its ticks. Keep the name {name!r}, or stop its"
                     f" workers and run `aegis schedule remove {self.topic} {name}`. If you need"
                     " both schedules, declare them in one program."

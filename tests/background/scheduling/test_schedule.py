@@ -155,9 +155,10 @@ def test_only_the_newer_of_two_versions_ticks_and_the_older_takes_over_after_it(
     assert caplog.text.count("has a newer version") == 1
 
 
-def test_a_renamed_schedule_does_not_repeat_the_calls_of_its_old_name(run):
+@pytest.mark.parametrize("function", ["pay", None])
+def test_a_renamed_schedule_does_not_repeat_the_calls_of_its_old_name(run, function):
     def payout(name, bank="a"):
-        return Schedule("t", name, {"bank": bank}, function="pay", every="1h")
+        return Schedule("t", name, {"bank": bank}, function=function, every="1h")
 
     async def work(engine):
         await engine.create_topic("t")
