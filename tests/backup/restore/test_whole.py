@@ -252,7 +252,11 @@ def test_a_restored_cluster_equals_its_original(seed, monkeypatch):
     metadata["next_producer_id"] += 2**32 + len(seen["transactions"])
     with simulated(-1 - seed, nodes=nodes) as world:
         start_from(world, disk)
-        assert metadata_of(world) == metadata
+        restored = metadata_of(world)
+        if nodes != old_nodes:  # only topics with fewer than three replicas wait for more nodes
+            assert bool(restored["following"]) == (nodes < 3)
+            metadata["following"] = restored["following"]
+        assert restored == metadata
         assert states_of(world) == states or is_busy
         assert ask(world, go_on) == seen
         ask(world, partial(restore_topics, saved, seen))
