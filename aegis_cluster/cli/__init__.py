@@ -12,9 +12,14 @@ from typing import Any
 def main() -> None:
     """The `aegis` program."""
     # Imported here, because a node's supervisor imports this package and should stay small.
+    import atexit
+    import gc
     import os
     import signal
     import sys
+
+    # Collecting all modules at the exit would take a fifth of a short command's time.
+    atexit.register(gc.freeze)
 
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:  # closed by the program that started us

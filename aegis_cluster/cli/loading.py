@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import importlib
 import os
 import sys
@@ -33,6 +35,7 @@ def load_variable(target: str, *, example: str, kind: type[Any] | None = None) -
     sys.path.insert(0, os.getcwd())
     if module_name.startswith("."):
         raise click.BadParameter(f"{module_name} is relative; name the module from the top")
+    atexit.unregister(gc.freeze)  # see `main`; this code may rely on its finalizers
     with users_code(module_name):
         try:
             module = importlib.import_module(module_name)
