@@ -102,6 +102,16 @@ def _freeze_for_good() -> None:
         untrack(id(instance))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Function) -> Generator[None, object, object]:
+    """Free a test's fixtures. pytest only drops their dict, which `_freeze_for_good` keeps."""
+    fixtures = item.funcargs
+    try:
+        return (yield)
+    finally:
+        fixtures.clear()
+
+
 # ---- runs in the background
 
 

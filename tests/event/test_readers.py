@@ -162,8 +162,11 @@ def test_a_view_keeps_no_encrypted_data(connect, keys):
     with connect() as engine:
         store = register(engine, keys)
         assert viewed(engine, paid, "paid") == [(10,)]
-        with pytest.raises((ConfigError, ProcessingFailed), match="after an erasure"):
-            viewed(engine, TOTAL, store=store)
+        app = sync.StreamProcessor(engine, "app")
+        app.sql(TOTAL, name="v", store=store)
+        refusal = pytest.raises((ConfigError, ProcessingFailed), match="after an erasure")
+        with refusal, app.start() as running:
+            running.finish()
 
 
 class Mails(StateProjection):
