@@ -141,6 +141,8 @@ def fork():
     while True:
         reading, writing = os.pipe()
         if not (pid := ctypes.PyDLL(None).fork()):
+            # CPython lists waiting threads on their own stacks, which new threads here reuse.
+            ctypes.pythonapi._PyParkingLot_AfterFork()
             turns = []
             _thread.start_new_thread(take_turns, (turns, 0))
             take_turns(turns, 1)

@@ -34,6 +34,7 @@ from aegis_cluster.kafka.messages.cluster import FindCoordinatorRequest
 from aegis_cluster.kafka.messages.security import SaslAuthenticateRequest, SaslHandshakeRequest
 from tests.http.listening import listening
 from tests.kafka.wire import Wire, ask_until
+from tests.waiting import wait_until
 
 USER, PASSWORD = "ann", "correct horse"
 MECHANISMS = ("SCRAM-SHA-256", "SCRAM-SHA-512", "PLAIN")
@@ -66,12 +67,19 @@ class Doors(NamedTuple):
         return {"bootstrap_servers": self.kafka} | (login if self.mechanism else {})
 
     def ask_coordinator(self, group: str, request, is_final):
-        """Return the first final response of a group's coordinator."""
-        with self._wire(self.kafka) as wire:
-            find = FindCoordinatorRequest(key=group)
-            found = ask_until(wire, find, lambda answer: not answer.error_code, 3)
-        with self._wire(f"{found.host}:{found.port}") as wire:
-            return ask_until(wire, request, is_final, version=request.api.versions[-1])
+        """Return the first final response of a group's coordinator, which may move meanwhile."""
+        answers = []
+
+        def has_come() -> bool:
+            with self._wire(self.kafka) as wire:
+                find = FindCoordinatorRequest(key=group)
+                found = ask_until(wire, find, lambda answer: not answer.error_code, 3)
+            with self._wire(f"{found.host}:{found.port}") as wire:
+                answers.append(wire.ask(request, request.api.versions[-1]))
+            return is_final(answers[-1])
+
+        wait_until(has_come, f"a final response to {type(request).__name__}")
+        return answers[-1]
 
     def _wire(self, address: str) -> Wire:
         wire = Wire(address)
