@@ -288,6 +288,29 @@ def test_a_table_that_hides_columns_erases_a_dropped_one(shop, hiding, is_runnin
     assert len(feed(shop)) == 9
 
 
+def test_an_erasure_on_request_changes_only_what_it_has_to(shop):
+    connector = with_audit(shop, {"snapshot": False})
+    assert connector.start() is None
+    publisher = Version(shop, lambda engine: shop.cdc(engine, connector=False).debezium())
+    assert publisher.start() is None
+    shop.sleep(10)
+    assert "1@mail" in str(shop.payloads("shop.users"))
+
+    async def add_bystander(engine):
+        await engine.create_topic("billing.users")
+        await engine.publish("billing.users", "mine")
+        async with engine.subscribe("billing.users", group_id="billing") as subscriber:
+            await anext(subscriber)
+
+    shop.run(add_bystander(shop.engine))
+    shop.change("DELETE FROM users WHERE id = 1")
+    shop.aegis("cdc erase --accept-loss")
+    shop.until("it has all rows again", lambda: "4@mail" in str(shop.payloads("shop.users")))
+    assert "1@mail" not in str(shop.payloads("shop.users"))
+    assert feed(shop) == users(shop)
+    assert shop.payloads("billing.users") == ["mine"]
+
+
 def test_a_dropped_column_costs_no_history_that_no_snapshot_brings_back(shop):
     audit, hiding = {"snapshot": False}, {"masks": {"name": "***"}}
     connector = with_audit(shop, audit, **hiding)

@@ -169,6 +169,21 @@ def test_a_native_producer_does_not_guess_where_kafkas_keys_go_after_one_partiti
 
 
 @pytest.mark.usefixtures("with_kafka")
+def test_native_messages_without_keys_depend_on_no_partitioner():
+    async def work(_, engine):
+        await engine.create_topic("clicks")
+        await write_as_librdkafka(engine, 1)
+        await engine.publish("clicks", "new")
+        await engine.publish_many("clicks", ["new", "newer"])
+        async with engine.producer() as producer:
+            producer.post("clicks", "newest")
+        await engine.alter_topic("clicks", partitions=3)
+        assert len((await described(engine, "clicks")).partitions) == 3
+
+    in_cluster(work, nodes=1)
+
+
+@pytest.mark.usefixtures("with_kafka")
 def test_an_idempotent_kafka_producer_is_known_by_its_gateway(monkeypatch):
     async def work(_, engine):
         await engine.create_topic("clicks")

@@ -185,8 +185,10 @@ async def test_a_running_import_stops_too(move, change):
     async with background_tasks(KafkaImport(move.kafka).copy(move.engine)) as (running,):
         await asyncio.sleep(3)
         change(move)
-        with pytest.raises(SourceError):
+        with pytest.raises(SourceError) as stopped:
             await asyncio.wait_for(running, 60)
+    sentences = str(stopped.value).removesuffix(".").split(". ")
+    assert len(sentences) == len(set(sentences))
     assert await move.offsets() == list(range(10))
 
 

@@ -99,6 +99,23 @@ def test_gathered_steps_end_in_another_order_after_a_recovery():
     play(test)
 
 
+def test_a_wait_that_the_code_has_cancelled_no_longer_shows_as_waiting():
+    async def test(site):
+        async def flow(job, _):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(job.wait_for("never"), 30)
+            await job.step("after", site.note, "after")
+            await job.wait_for("go")
+
+        site.start(flow)
+        task = await site.enqueue()
+        await site.until("after")
+        await asyncio.sleep(5)
+        assert [step.name for step in await task.steps() if step.state == "waiting"] == ["go"]
+
+    play(test)
+
+
 def test_a_worker_dies_between_the_retries_of_a_step():
     async def test(site):
         async def flaky():

@@ -352,6 +352,10 @@ NAMED = {
     "second lambda of a line": Edit("_, convert = (lambda n: n * 2), (lambda n: n * «2|3»)"),
     "nested lambda": Edit("convert = (lambda: lambda n: n * «2|3»)()"),
     "effect in a log": Edit("def convert(n):\n rest = [n, 1]\n« print(rest.pop())\n|» return rest"),
+    "print to a file": Edit(
+        "import io\ndef convert(n):\n text = io.StringIO()\n print(«1|2», file=text)\n"
+        " return text.getvalue()"
+    ),
     "class of an exception": Edit(
         "def convert(n):\n try: raise «KeyError|OSError»('no')\n except LookupError: return 0\n"
         " except OSError: return 1"
@@ -382,6 +386,7 @@ INCIDENTAL = {
         LOG + " try: return 1 / n\n except OSError«: pass| as error: log.error(error)»"
     ),
     "printed start time": Edit("STARTED = «1|2»\ndef convert(n):\n print(STARTED)\n return n"),
+    "print with options": Edit("def convert(n):\n«| print(n, end='', flush=True)\n» return n"),
     "text of an exception": Edit(
         "def convert(n):\n if n < 0: raise ValueError(«'bad'|f'{n} is negative'»)\n return n"
     ),

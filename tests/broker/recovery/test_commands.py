@@ -183,5 +183,6 @@ def test_the_most_complete_replica_is_chosen_and_topics_get_their_replicas_back(
         status = await cluster_status(world.bootstrap, 5)
         rows = [row for topic in status["topics"] for row in topic["partitions"]]
         assert [sorted(row["in_sync"]) for row in rows] == [["node-1", "node-2"]] * 5
+        assert "has left 1 of the topics with fewer replicas" in " ".join(status["risks"])
 
     played(test, 5, nodes=5)
