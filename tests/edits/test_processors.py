@@ -316,5 +316,5 @@ def test_a_loss_that_is_not_noticed_is_found(tmp_path_factory):
         )
 
     assert_found(
-        replacing(table_losses, "incomplete_sinks", lambda *_: {}), fails(run), seeds=range(3)
+        replacing(table_losses, "incomplete_sinks", lambda *_: {}), fails(run), seeds=range(12)
     )
