@@ -69,7 +69,7 @@ async def process(engine):
     summed = StreamProcessor(engine, "table", state_dir="state").source("in").aggregate(Sum())
     by_sql = DatabaseSink(connect, f"INSERT INTO inserted VALUES ({HOLE})", lambda _, n: [n])
     for app in (
-        summed.sink(TableSink(TARGET, "summed", key="name", value="n")),
+        summed.sink(TableSink(TARGET, "summed", key="name", value="n", keep_rows=True)),
         StreamProcessor(engine, "sql", state_dir="state").source("in").sink(by_sql),
     ):
         await (await app.start()).finish()
