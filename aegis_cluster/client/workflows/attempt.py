@@ -117,7 +117,7 @@ class Attempt:
                 return None
             if journal.take_news():
                 run.agenda.sort_again()
-            if run.end_next(journal.known_ms):
+            if run.end_next(journal.known_ms, journal.now_ms):
                 return None
             due_ms, _ = run.agenda.first()
             if run.must_store or self._may_have_news or due_ms <= journal.now_ms:

@@ -133,14 +133,15 @@ class Run:
         self.must_store = True
         self._replay.queue.append(event)
 
-    def end_next(self, known_ms: int) -> bool:
+    def end_next(self, known_ms: int, now_ms: int) -> bool:
         """End the call that is due first. Returns whether the code has an event to see.
 
-        known_ms: until then, all signals and reports are known.
+        known_ms: until then, all signals and reports are known. That may be long before `now_ms`,
+            from which stored timers count.
         """
         if self._history.is_cancelled and not self._replay.is_cancelled:
             entry = Entry(EntryKind.TIMER, "")
-            self._happens(self._stamped(entry, known_ms, Role.CANCEL), known_ms, None)
+            self._happens(self._stamped(entry, known_ms, Role.CANCEL), now_ms, None)
             return True
         while True:
             due_ms, call = self.agenda.first()
@@ -153,7 +154,7 @@ class Run:
         entry = self._end_of(call)
         ignored = self._replay.decode(call, entry).ignored if entry.state is EntryState.DONE else 0
         time_ms = max(due_ms, self._replay.reached_ms)
-        self._happens(self._stamped(entry, time_ms, n=ignored), known_ms, call)
+        self._happens(self._stamped(entry, time_ms, n=ignored), now_ms, call)
         return True
 
     def _end_of(self, call: Call) -> Entry:

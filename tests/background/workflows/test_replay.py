@@ -6,10 +6,11 @@ import logging
 import random
 import sys
 from collections import Counter
+from contextlib import suppress
 
 import pytest
 
-from aegis_cluster import TaskQueue
+from aegis_cluster import PermanentError, TaskQueue
 from aegis_cluster.client.workflows.history import History
 from aegis_cluster.client.workflows.replay import Replay
 from aegis_cluster.client.workflows.run import Run
@@ -277,3 +278,30 @@ def test_a_step_whose_worker_died_in_its_first_try_is_not_replaced(edit):
     if edit == "renamed":
         assert "where this run has stored the step 'charge'" in ended.held
     assert keys == keys[:1] * (1 if edit == "renamed" else 2)
+
+
+@pytest.mark.parametrize("timer", ["durable", "asyncio"])
+def test_a_long_step_that_has_failed_does_not_lengthen_the_next_timer(timer):
+    tasks = TaskQueue(TOPIC)
+
+    async def charge() -> None:
+        await asyncio.sleep(1_000)
+        raise PermanentError
+
+    @tasks.workflow
+    async def run() -> None:
+        job = tasks.current_job
+        with suppress(PermanentError):
+            await job.step("charge", charge)
+        pause = job.sleep("pause", 60) if timer == "durable" else asyncio.sleep(60)
+        await asyncio.gather(pause, job.wait_for("early"))
+
+    async def seconds():
+        run, begun_ms = MemoryRun(), now_ms()
+        run.signal("early")
+        await run.work(tasks)
+        assert run.outcome == ("succeeded", None)
+        return round((now_ms() - begun_ms) / 1000)
+
+    with asyncio.Runner(loop_factory=JumpingLoop) as runner:
+        assert runner.run(seconds()) == 1_060
