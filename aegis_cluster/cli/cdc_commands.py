@@ -279,10 +279,12 @@ async def erase(
       aegis cdc erase --feed shop
     """
     from aegis_cluster.cdc.commands import ERASE, command
+    from aegis_cluster.cdc.edits.erasure import check_may_erase
 
     feed = await _one_feed(engine, feed)
     if not yes:
         confirm(f"Replace the history of the feed {feed} with the current rows?")
+    await check_may_erase(engine, feed)
     name = await command(engine, feed, ERASE, accept_loss=accept_loss)
     if not wait:
         return {"feed": feed, "erased": False}, f"feed {feed}: an erasure was requested"

@@ -8,11 +8,13 @@ Debezium's format and dead letters follow in the same way.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from aegis_cluster import versions
 from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.cdc.control_topic import OUTBOX_STARTS, newest
 from aegis_cluster.cdc.debezium.records import DebeziumFormat, topic_of
@@ -22,6 +24,7 @@ from aegis_cluster.cdc.names import captured_in, is_table, normalize_case
 from aegis_cluster.cdc.selection import CDCConfig
 from aegis_cluster.client.connection.coordinators import list_groups
 from aegis_cluster.client.connection.leaders import ask_partition
+from aegis_cluster.errors import Forbidden
 from aegis_cluster.wire.messages.erasure import Awaited, EraseLog, SealLog
 from aegis_cluster.wire.messages.records import DeleteRecords
 
@@ -162,6 +165,16 @@ async def erase(
 
     found = await map_concurrently(erase_partition, range(min(len(seals), len(info.partitions))))
     return [awaited for some in found for awaited in some]
+
+
+async def check_may_erase(engine: StreamingEngine, feed: str) -> None:
+    """Raise `Forbidden` or `UnsupportedVersion` if the nodes reject an erasure's first step.
+
+    A connector cannot see who has sent a command, and a feed's readers may send some.
+    """
+    with suppress(Forbidden):  # to finalize a single node
+        await engine.cluster.supports_feature(versions.ERASURES, engine.deadline(None))
+    await seal(engine, feed)
 
 
 async def debezium_topics(

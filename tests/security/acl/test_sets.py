@@ -11,10 +11,13 @@ import pytest
 
 from aegis_cluster.cdc import CDCEngine, DebeziumConfig, OutboxConfig, SQLiteSource
 from aegis_cluster.cdc.control_topic import separate
+from aegis_cluster.cli.app import app
 from aegis_cluster.errors import Forbidden
+from aegis_cluster.ids import CDC_TOPIC
 from aegis_cluster.security.acl import sets
 from aegis_cluster.security.acl.authorizer import AccessResult
 from aegis_cluster.stream import Count, StreamProcessor
+from aegis_cluster.testing.knobs import patched
 from tests.security.acl.cluster import allow, keyed
 
 pytestmark = [pytest.mark.simulation, pytest.mark.usefixtures("quiet")]
@@ -148,3 +151,37 @@ def test_a_connector_with_an_outbox_and_debeziums_format(tmp_path):
             assert cdc.state.role == "running"
 
     run_with(sets.connector("shop", ["shop.*"]), work, feed="shop")
+
+
+def test_a_reader_who_may_request_snapshots_cannot_erase_the_feed(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as shop:
+        shop.execute("CREATE TABLE users (id PRIMARY KEY)")
+
+    async def capture(engine):
+        async with CDCEngine(engine, SQLiteSource(tmp_path / "shop.db")):
+            pass
+
+    with keyed() as cluster:
+        cluster.run("admin", capture)
+        cluster.enforce(
+            [*allow("ann", "read", "topic", "shop"), *allow("ann", "all", "topic", CDC_TOPIC)]
+        )
+
+        def as_ann(work):
+            return cluster.finish(cluster.world.program("ann").start(work))
+
+        def erase():
+            words = ["cdc", "erase", "--yes", "--no-wait", "--bootstrap", cluster.world.bootstrap]
+            with patched([(asyncio, "run", as_ann)]):
+                app.main(words, "aegis", standalone_mode=False)
+
+        def commands():
+            stored = cluster.run("admin", lambda engine: engine.history(CDC_TOPIC, 100))
+            return [it.payload["command"] for it in stored if it.key.startswith("command/")]
+
+        with pytest.raises(Forbidden, match="--user ann --allow write --topic shop"):
+            erase()
+        assert commands() == []
+        cluster.change(allow("ann", "write", "topic", "shop"))
+        erase()
+        assert commands() == ["erase"]
