@@ -213,10 +213,10 @@ class Schedule(BackgroundPart):
             same = self.timing, self.message | {"headers": headers}
             if stored.state and (stored.state.timing, stored.state.message) == same:
                 return (
-                    f"The schedule {name} of {self.topic} does the same at the same times, so"
-                    f" {self.name} would repeat its ticks. Keep the name {name!r}, or stop its"
-                    f" workers and run `aegis schedule remove {self.topic} {name}`. If you need"
-                    " both schedules, declare them in one program."
+                    f"The schedule {name} of {self.topic} publishes the same message at the same"
+                    f" times, so {self.name} would repeat its ticks. Keep the name {name!r}, or"
+                    f" stop its workers and run `aegis schedule remove {self.topic} {name}`. If you"
+                    " need both schedules, declare them in one program."
                 )
         return ""
 
