@@ -8,6 +8,7 @@ results must equal a plain computation.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import math
 import time
 from collections import Counter
@@ -80,8 +81,11 @@ async def delays(system: Ours, seconds: float) -> Work:
         async with await processor.start() as running:
             while (before := running.stats.processed) < count // 10:  # noqa: ASYNC110 - no event
                 await asyncio.sleep(LOOK_S / 4)
+            # The previous release always closes windows, and has no option for it.
+            has_option = "close_windows" in inspect.signature(running.finish).parameters
+            options: dict[str, Any] = {"close_windows": True} if has_option else {}
             begun = time.perf_counter()
-            await running.finish(close_windows=True)
+            await running.finish(**options)
             figures = rate_since(begun, count - before)
         windows.check(await windows.results_in(system, sink), expected[by])
         return figures[RATE]
