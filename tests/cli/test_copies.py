@@ -7,6 +7,7 @@ import shutil
 
 import pytest
 
+from aegis_cluster.ids import AUDIT_TOPIC
 from aegis_cluster.node.local_cluster.free_ports import free_base_port
 from tests.cluster_directory import Directory
 
@@ -14,7 +15,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def topics(directory):
-    return json.loads(directory.run("topic", "list", "--json"))
+    names = json.loads(directory.run("topic", "list", "--json"))
+    return [name for name in names if name != AUDIT_TOPIC]
 
 
 @pytest.mark.release

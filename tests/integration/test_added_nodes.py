@@ -41,6 +41,9 @@ def test_nodes_are_added_here_and_elsewhere_and_the_first_one_goes(tmp_path):
         with serving(running):
             wait_until(lambda: len(running.alive()) == 3, "it is reached at its new address")
             wait_until(lambda: running.in_sync("orders"), "its partitions are led again")
+            remedy = "topic alter orders --replication-factor 2"
+            assert remedy in running.run("node", "decommission", "node-1", code=1)
+            running.run(*remedy.split())
             running.run("node", "decommission", "node-1", "--wait")
             wait_until(lambda: len(running.nodes()) == 1, "node-1 is forgotten")
             running.down()

@@ -28,6 +28,16 @@ async def main():
 
 asyncio.run(main())
 """
+UP = """
+import os, runpy
+
+def spawn(program, command, environment, file_actions, setsid):
+    return os.posix_spawnp("setsid", ["setsid", *command], environment, file_actions=file_actions)
+
+os.posix_spawn = spawn
+runpy.run_module("aegis_cluster.cli", run_name="__main__")
+"""
+"""Release 0.1 starts its nodes with an option that some builds of Python lack."""
 REMEDY = "Run `aegis cluster finalize` while all of them run release 0.7"
 
 
@@ -90,7 +100,8 @@ def test_a_node_does_not_start_beside_those_of_an_older_release(old, tmp_path, r
     first, *_ = load_nodes(folder)
     remedy = "Stop all nodes and start them with release 0.8"
     try:
-        older.aegis(folder, "cluster", "up")
+        up = [sys.executable, "-P", "-c", UP, "cluster", "up"]
+        subprocess.run(up, cwd=folder, env=older.environment, check=True)
         with pytest.raises(CommandFailed, match=remedy):
             TODAY.aegis(folder, "cluster", "restart", first.name)
         older.aegis(folder, "cluster", "kill", first.name)
