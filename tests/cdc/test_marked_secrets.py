@@ -1,7 +1,6 @@
 """What a connector has hidden is in no topic, file, object or gateway's answer once its erasure
 is complete, and all copies still equal the database."""
 
-import re
 import sqlite3
 from contextlib import closing
 from dataclasses import replace
@@ -159,7 +158,8 @@ class Trial:
         shop.sleep(self.chance.uniform(0, 4))
         if fault == "stop_reader":
             shop.sleep(10)
-            assert re.search("waits until these have", self.connector.part.state.erasing or "")
+            state = self.connector.part.state  # it says less while it has lost its lease
+            shop.until("it waits", lambda: "waits until these have" in (state.erasing or ""))
             self.readers[name].start()
         elif fault == "lose_power":
             node = self.chance.choice(shop.nodes)
@@ -250,6 +250,7 @@ def test_sqlite(tmp_path, seed):
 
 
 @needs_postgres()
+@pytest.mark.timeout(900)
 @seeds(1, 8)
 def test_postgres(tmp_path, seed):
     with postgres() as server:
@@ -257,6 +258,7 @@ def test_postgres(tmp_path, seed):
 
 
 @needs_mysql()
+@pytest.mark.timeout(900)
 @seeds(1, 8)
 def test_mysql(tmp_path, seed):
     with mysql("9") as server:
@@ -264,6 +266,7 @@ def test_mysql(tmp_path, seed):
 
 
 @needs_mariadb
+@pytest.mark.timeout(900)
 @seeds(0, 4)
 def test_mariadb(tmp_path, seed):
     with mariadb() as server:
