@@ -13,8 +13,6 @@ if TYPE_CHECKING:
     from aegis_cluster.engine import StreamingEngine
 
 DAY_S: Final = 86_400
-WAIT_S: Final = 3
-"""The time for which a reader that has returned waits for its message."""
 
 
 class Absence:
@@ -24,6 +22,8 @@ class Absence:
     what: ClassVar[str] = "the job that no worker has seen"
     is_kept: ClassVar[bool] = True
     """Whether the message has to come back, although it is older than the retention."""
+    wait_s: ClassVar[int] = 3
+    """The time for which a reader that has returned waits for its message."""
 
     async def leave(self, engine: StreamingEngine) -> None:
         """Leave a message unsettled. The process is killed afterwards."""
@@ -47,7 +47,7 @@ class Absence:
         has_come, was_notified = False, False
         try:
             async with self._reader(engine) as reader:
-                has_come = bool(await reader.poll(timeout=WAIT_S))
+                has_come = bool(await reader.poll(timeout=self.wait_s))
         except OffsetOutOfRange:
             was_notified = True
         await self._clean_up(engine)
@@ -68,6 +68,7 @@ class Absence:
 
 class Held(Absence):
     topic, what = "held", "the job of a worker that has died"
+    wait_s = 33  # simulated nodes wait for the end of its lock, and skipped time does not count
 
     async def _leave(self, engine: StreamingEngine) -> None:
         await self._take(engine)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from aegis_cluster.cdc import CDCEngine, SQLiteSource, SQLiteTarget
 from aegis_cluster.client.topics import TopicConfig
-from aegis_cluster.errors import LockLost, OutcomeUnknown, RequestTimeout
+from aegis_cluster.errors import LockLost, OutcomeUnknown, RequestTimeout, Unavailable
 from aegis_cluster.event import Event, EventStore, ProjectionRunner, StateProjection
 from aegis_cluster.stream import Count, StreamProcessor
 
@@ -103,20 +103,27 @@ class Worker(Resident):
         await engine.create_topic("jobs.dead")
 
     async def read(self, engine: StreamingEngine) -> None:
-        letters = engine.subscribe("jobs.dead", start="earliest")
-        await _first(self._work(engine), self._take(letters))
-
-    async def _work(self, engine: StreamingEngine) -> None:
         async with engine.persistent_subscription(
             self.topic, "workers", max_deliveries=2, dead_letter="jobs.dead"
         ) as jobs:
-            async for job in jobs:
-                with suppress(LockLost, OutcomeUnknown, RequestTimeout):  # it comes again
-                    if job.delivery_count <= job.payload % len(KEYS) - 1:
-                        await job.nack(delay=0.05)
-                    else:
-                        self.got.add(job.payload)
-                        await job.ack()
+            await _first(self._work(jobs), self._dismiss(engine, jobs))
+
+    async def _work(self, jobs: Any) -> None:
+        async for job in jobs:
+            with suppress(LockLost, OutcomeUnknown, RequestTimeout):  # it comes again
+                if job.delivery_count <= job.payload % len(KEYS) - 1:
+                    await job.nack(delay=0.05)
+                else:
+                    self.got.add(job.payload)
+                    await job.ack()
+
+    async def _dismiss(self, engine: StreamingEngine, jobs: Any) -> None:
+        """Dead letters outlive their topic's retention until somebody deals with them."""
+        async with engine.subscribe("jobs.dead", start="earliest") as letters:
+            async for letter in letters:
+                with suppress(OutcomeUnknown, RequestTimeout, Unavailable):  # the next call does it
+                    await jobs.dismiss_dead_letters()
+                self.got.add(letter.payload)
 
 
 class Processor(Resident):

@@ -6,7 +6,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from aegis_cluster.errors import NotLeader
-from aegis_cluster.ids import LogId, NodeId
+from aegis_cluster.ids import LogId, LogIndex, NodeId
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.environment import Environment
@@ -21,6 +21,7 @@ class LeaderCache:
         self._env = env
         self._leaders: dict[LogId, NodeId] = {}
         self._failures: defaultdict[LogId, int] = defaultdict(int)
+        self._metadata_index = LogIndex(0)
 
     def of(self, log: LogId) -> PeerKey | None:
         """Return the shard to ask: the leader if it is known, or else the next replica.
@@ -43,9 +44,18 @@ class LeaderCache:
 
     def failed(self, log: LogId, error: AegisError) -> None:
         """Note that the node did not answer or does not lead, so that another one is asked."""
+        self._forget_deleted()
         leader = error.details.get("leader") if isinstance(error, NotLeader) else None
         if isinstance(leader, int) and leader > 0:
             self._leaders[log] = NodeId(leader)
             return
         self._leaders.pop(log, None)
         self._failures[log] += 1
+
+    def _forget_deleted(self) -> None:
+        env = self._env
+        if self._metadata_index != env.metadata.index:
+            self._metadata_index = env.metadata.index
+            for known in (self._leaders, self._failures):
+                for log in [log for log in known if not env.replicas_of(log)]:
+                    del known[log]
