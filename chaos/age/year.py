@@ -14,6 +14,7 @@ import cProfile
 import logging
 import sys
 from collections import Counter
+from io import BytesIO
 from typing import TYPE_CHECKING, Final
 
 from aegis_cluster import Background, Worker
@@ -135,7 +136,8 @@ def _sizes(life: Life, host: Client) -> dict[str, int]:
             for table, count in table_sizes(shard.env).items()
             if table not in KEPT_TABLES
         ),
-        "bytes in shards": held_bytes(*shards),
+        # Only simulated nodes keep their scratch files in memory. They count for the disks.
+        "bytes in shards": held_bytes(*shards, without=(BytesIO,)),
         "bytes in a client": held_bytes(host.engine),
         "bytes on disks": scratch_bytes + sum(node.disk.used() for node in nodes),
         "files": sum(len(node.disk.files()) for node in nodes),

@@ -21,6 +21,7 @@ from aegis_cluster import StreamingEngine
 from aegis_cluster.client.message import from_ms
 from aegis_cluster.errors import ProcessingFailed, TopologyChanged
 from aegis_cluster.stream import TableSink, reset_application
+from aegis_cluster.stream.deployments.application import Application
 from tests.edits.rollouts import Rollout
 from tests.stream.deploying import opened_shop
 
@@ -127,7 +128,7 @@ class Trial:
         print(used, edit, rollout, f"{resets=}", sep="\n")  # noqa: T201 - shown if the test fails
         new = self.deploy(old, new, rollout, resets=resets)
         if rollout.rolls_back and new is not old:
-            self.deploy(new, old, rollout, resets=False)
+            self.deploy(new, old, rollout, resets=False, is_rollback=True)
 
     def drawn(self):
         chance = self.chance
@@ -202,7 +203,7 @@ class Trial:
 
     # ---- a deployment
 
-    def deploy(self, old, new, rollout, *, resets):
+    def deploy(self, old, new, rollout, *, resets, is_rollback=False):
         """Returns the version that runs in the end."""
         shop = self.shop
         stop = asyncio.Event()
@@ -219,7 +220,7 @@ class Trial:
         plan = self.plan(new)
         print(plan)  # noqa: T201
         if not (resets or rollout.has_expired_input or plan.refusals):
-            self.check_offline(old, new, plan)
+            self.check_offline(old, new, plan, is_rollback)
         if new.get("new topic"):
             shop.have_topic(new["new topic"])
         if plan.refusals:
@@ -318,10 +319,14 @@ class Trial:
         self.shop.until("the old version has ended", lambda: "has_ended" in worker)
         assert may_fail or "error" not in worker
 
-    def check_offline(self, old, new, plan):
+    def check_offline(self, old, new, plan, is_rollback):
         if self.is_exact and old["TableSink.database"] == "first.db":
             (earlier,), (planner,) = self.app(old)._planners(), self.app(new)._planners()
-            offline = planner.compare(earlier.definition())
+            saved = earlier.definition()
+            if is_rollback:  # only the cluster knows which versions were replaced
+                stored = self.shop.run(Application(self.shop.engine, "app").deployment())
+                saved |= {"replaced": stored.replaced}
+            offline = planner.compare(saved)
             if not (offline.warnings or "convert" in str(offline.refusals)):
                 assert offline.outcome == plan.outcome
 
