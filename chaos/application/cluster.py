@@ -107,8 +107,14 @@ class Cluster(Users):
         """Move all clocks on, at no cost."""
         self.world.scheduler.skip(seconds * SECOND)
 
-    def until(self, what: str, is_true: Callable[[], object], every_s: float = 0.25) -> None:
-        deadline = self.world.now + WAIT_MAX_S
+    def until(
+        self,
+        what: str,
+        is_true: Callable[[], object],
+        every_s: float = 0.25,
+        within_s: float = WAIT_MAX_S,
+    ) -> None:
+        deadline = self.world.now + within_s
         while not is_true():
             if self.world.now > deadline:
                 raise TimeoutError(f"Waited in vain until {what}.")

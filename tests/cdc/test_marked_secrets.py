@@ -185,7 +185,8 @@ class Trial:
             return self.connector.part.state.erasing is None
 
         try:
-            self.shop.until("it is erased", is_erased, every_s=0.5 if is_busy else 0.25)
+            # The simulation takes the lease away now and then, and a snapshot begins again.
+            self.shop.until("it is erased", is_erased, 0.5 if is_busy else 0.25, within_s=600)
         except TimeoutError:
             pytest.fail(f"{self.connector.part.state}")
         assert self.shop.leaks(self.hidden, with_gateways=True) == []
