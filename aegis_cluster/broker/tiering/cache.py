@@ -146,7 +146,9 @@ class RemoteCache:
             fail(NotLeader("This node no longer leads the partition."))
 
     def _add(self, key: _Key, cached: _Cached) -> None:
-        while self._cached and self.size + cached.size > self._bytes_max:
+        # A huge block must not evict the indexes that lead to it, or they take turns for ever.
+        space = min(cached.size, self._bytes_max // 2)
+        while self._cached and self.size + space > self._bytes_max:
             self._evict(next(iter(self._cached)))
         self._cached[key] = cached
         self.size += cached.size

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from random import Random
 
 import pytest
 
@@ -176,6 +177,14 @@ def test_the_indexes_of_small_objects_are_read_together():
         began = world.now
         assert cluster.numbers() == list(range(400))
         assert world.now - began < len(objects) * 0.1 / 2
+
+
+def test_a_message_that_is_larger_than_the_cache_is_read(cluster):
+    cluster.fill(3)
+    cluster.engine.publish(TOPIC, [3, Random(0).randbytes(cache.REMOTE_CACHE_BYTES).hex()])
+    cluster.publish(range(4, 6))
+    cluster.wait_until_remote()
+    assert cluster.numbers() == list(range(6))
 
 
 def test_the_cache_is_bounded_and_is_freed(cluster):
