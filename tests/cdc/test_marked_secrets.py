@@ -159,7 +159,8 @@ class Trial:
         if fault == "stop_reader":
             shop.sleep(10)
             state = self.connector.part.state  # it says less while it has lost its lease
-            shop.until("it waits", lambda: "waits until these have" in (state.erasing or ""))
+            shop.until("it waits", lambda: not state.erasing or "until these have" in state.erasing)
+            assert state.erasing
             self.readers[name].start()
         elif fault == "lose_power":
             node = self.chance.choice(shop.nodes)
@@ -234,6 +235,7 @@ def run(directory, database, seed, moves=None, nodes=3, **application):
         chance = shop.chance
         names = [chance.choice(MOVES[:2]), *chance.sample(MOVES, 3)]
         for name, fault in moves or [(name, chance.choice(FAULTS)) for name in names]:
+            print(name, fault, shop.world.now)  # noqa: T201 - shown if the test fails
             getattr(trial, name)(fault)
             trial.work()
         trial.check_all()

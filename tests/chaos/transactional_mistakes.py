@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from aegis_cluster.broker.groups import decisions as group_coordinator
+from aegis_cluster.broker.maintenance.compaction import Compaction
 from aegis_cluster.broker.records.fetch import Fetches
 from aegis_cluster.broker.replica import producer_state
 from aegis_cluster.broker.replica.partition import Partition
@@ -16,6 +17,7 @@ from aegis_cluster.broker.replica.state import PartitionState
 from aegis_cluster.broker.transactions.coordinator import TransactionCoordinator
 from aegis_cluster.broker.transactions.markers import MarkerToSend
 from aegis_cluster.storage.compaction import segments
+from aegis_cluster.testing.knobs import patched
 from aegis_cluster.wire.frame import FrameKind, frame_payload, rewrite_frame
 from aegis_cluster.wire.layout import batch_header
 from aegis_cluster.wire.rewrite import with_records
@@ -78,7 +80,9 @@ def sequences_are_lost_with_the_leader(patch: pytest.MonkeyPatch) -> None:
 
 
 def compaction_drops_markers(patch: pytest.MonkeyPatch) -> None:
-    """A replica that rebuilds its state from the log finds finished transactions open."""
+    """A replica that rebuilds its state from the log finds finished transactions open. It only
+    applies compacted frames again if compaction does not wait for a snapshot either."""
+    right_begin = Compaction._begin
     right_left, right_end = segments._Rewriting._left_of, PartitionState._end_transaction
 
     def left_of(self: Any, header: Any, frame: Any, *, may_go: bool) -> Any:
@@ -96,5 +100,11 @@ def compaction_drops_markers(patch: pytest.MonkeyPatch) -> None:
             return right_end(self, header, batch, payload)
         return None
 
+    def begin(self: Compaction, partition: Partition, settings: Any) -> bool:
+        with patched([(partition.snapshot, "index", partition.applied)]):
+            return right_begin(self, partition, settings)
+
+    patch.setattr(Compaction, "_begin", begin)
+    patch.setattr(Compaction, "_shrinking", lambda *_: None)
     patch.setattr(segments._Rewriting, "_left_of", left_of)
     patch.setattr(PartitionState, "_end_transaction", end_transaction)

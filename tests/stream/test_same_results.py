@@ -138,6 +138,7 @@ def check_in_driver(seed, partitions):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("partitions", [1, 3])
 @pytest.mark.parametrize("first", [0, pytest.param(45, marks=pytest.mark.release)])
 def test_batches_and_crashes_change_no_result(partitions, first):
