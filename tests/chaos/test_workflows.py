@@ -7,10 +7,11 @@ import pytest
 from aegis_cluster.background.task_queue.workflow import Workflow
 from aegis_cluster.backup.restore.workflows import WorkflowRestore
 from aegis_cluster.broker.subscriptions.workflows.machine import WorkflowMachine
+from aegis_cluster.client.tasks.results import encode_value
 from aegis_cluster.client.workflows import attempt
 from aegis_cluster.client.workflows.history import History
 from aegis_cluster.testing.report import Verdict
-from aegis_cluster.wire.messages.workflows import EntryKind
+from aegis_cluster.wire.messages.workflows import EntryKind, EntryState
 from chaos.restore import workflows as restored
 from chaos.workflows import run_seed
 from tests.planted import assert_found, find, shared
@@ -27,6 +28,17 @@ def an_attempt_finds_no_stored_step(patch):
     def add(self, entry, stored):
         if entry.kind is EntryKind.TIMER:
             right(self, entry, stored)
+
+    patch.setattr(History, "_add", add)
+
+
+def a_replay_gets_another_result(patch):
+    right = History._add
+
+    def add(self, entry, stored):
+        if entry.name in ("charge", "pay") and entry.state is EntryState.DONE:
+            entry.value = encode_value(0)
+        right(self, entry, stored)
 
     patch.setattr(History, "_add", add)
 
@@ -58,7 +70,8 @@ def a_cancellation_waits_for_no_cleanup(patch):
 MISTAKES = [
     (a_cancellation_waits_for_no_cleanup, "children", "without its clean-up"),
     (each_attempt_has_its_own_idempotency_key, "steps", "several keys"),
-    (an_attempt_finds_no_stored_step, "steps", "several results"),
+    (an_attempt_finds_no_stored_step, "steps", "wait for ever"),
+    (a_replay_gets_another_result, "steps", "several results"),
     (a_timer_ends_in_half_its_time, "waits", "ended early"),
     (a_signal_wakes_no_workflow, "waits", "wait for ever"),
     (a_cancelled_parent_only_releases_its_children, "children", "outlive"),
