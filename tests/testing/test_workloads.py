@@ -37,6 +37,8 @@ def run(seed: int, name: str) -> Report:
     return GatewaySimulation(seed, plan).run()
 
 
+# After some faults, aiokafka drops a connection without closing it.
+@pytest.mark.filterwarnings("ignore:unclosed <StreamWriter:ResourceWarning")
 @pytest.mark.parametrize("name", sorted(WORKLOADS))
 @pytest.mark.parametrize(
     "seeds",
