@@ -43,7 +43,7 @@ def test_nodes_are_added_here_and_elsewhere_and_the_first_one_goes(tmp_path):
             wait_until(lambda: running.in_sync("orders"), "its partitions are led again")
             remedy = "topic alter orders --replication-factor 2"
             assert remedy in running.run("node", "decommission", "node-1", code=1)
-            running.run(*remedy.split())
+            running.run(*remedy.split(), "--yes")
             running.run("node", "decommission", "node-1", "--wait")
             wait_until(lambda: len(running.nodes()) == 1, "node-1 is forgotten")
             running.down()

@@ -121,7 +121,11 @@ def what_was_posted_too_early_is_dropped(patch: pytest.MonkeyPatch) -> None:
 def a_sent_message_overtakes_posted_ones(patch: pytest.MonkeyPatch) -> None:
     """`send` adds its message to a batch at once, and posted messages follow later."""
     right = Accumulator.put
-    patch.setattr(Accumulator, "put", lambda self, *what: right(self, *what[:-1], True))
+
+    def put(self, info, partition, rows, start, deadline, _is_posted, *rest):
+        return right(self, info, partition, rows, start, deadline, True, *rest)
+
+    patch.setattr(Accumulator, "put", put)
 
 
 def posted_messages_stay_in_their_queue(patch: pytest.MonkeyPatch) -> None:
