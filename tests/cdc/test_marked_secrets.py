@@ -325,6 +325,28 @@ def test_a_view_forgets_the_deleted_rows_of_an_empty_table(small_shop, is_masked
     assert shop.leaks(["mail"]) == []
 
 
+async def no_topics(*_):
+    return []
+
+
+def test_a_view_forgets_old_rows_if_a_snapshot_leaves_out_all_of_them(small_shop, monkeypatch):
+    """That happens when all rows change while the snapshot reads them."""
+    shop = small_shop
+    shop.view().start()
+    shop.until("it has rows", lambda: "the file contacts.db" in shop.leaks(["mail"]), every_s=1)
+    shop.change("UPDATE users SET mail = 'unknown'")
+    shop.settle(shop.running_connector)
+    monkeypatch.setattr(connector_edits, "tables_to_keep", no_topics)
+    shop.aegis("cdc erase")
+    assert [place for place in shop.leaks(["mail"]) if not place.endswith(".duckdb")] == []
+
+    def is_overwritten():
+        shop.change(f"UPDATE users SET name = '{shop.secret('name')}'")
+        return not shop.leaks(["mail"])
+
+    shop.until("DuckDB has used its free blocks again", is_overwritten, every_s=5)
+
+
 def test_a_deleted_customer_is_erased_on_request(small_shop, monkeypatch):
     monkeypatch.setattr(state_files, "UNUSED_S", 20.0)
     shop = small_shop
@@ -390,10 +412,6 @@ def test_a_masked_key_of_postgres(tmp_path):
 def test_a_masked_key_of_mysql(tmp_path):
     with mysql("9") as server:
         mask_a_key(tmp_path, ServerShop(server))
-
-
-async def no_topics(*_):
-    return []
 
 
 MASK = [("mask", "nothing")]

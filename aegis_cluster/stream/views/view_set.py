@@ -55,6 +55,8 @@ STAGED_ROWS_MAX: Final = 250_000
 """More changes are applied in several steps, and views are then computed anew."""
 PARTIAL_ROWS_MAX: Final = 200
 """So many changes get their long values together."""
+SMALL_TABLE_ROWS: Final = 2_000
+"""A snapshot may read a table of this size in one chunk."""
 SAVE_EVERY_MS: Final = 10_000
 WORK_PER_SAVE: Final = 10
 """After a slow save, the next one waits for this many times as long."""
@@ -89,6 +91,8 @@ class ViewSet:
         self._has_hidden_values = False
         """Whether the file may have such values, in deleted rows or in its free space."""
         self._save_at_ms = 0
+        self._checked_at: dict[LoggedStep, int] = {}
+        """The end of each table when `_is_rewritten` last looked at it."""
         self._maintained_at: dict[LoggedStep, int] = {}
         """The end of each log at its last compaction."""
 
@@ -214,6 +218,11 @@ class ViewSet:
 
     async def _drop_replaced(self, given: LoggedStep) -> None:
         """Compact a whole log now, since the feed's erasure goes on after this commit."""
+        await self._compact_whole(given)
+        given.log.header.has_hidden_values = False
+        self._has_hidden_values = True
+
+    async def _compact_whole(self, given: LoggedStep) -> None:
         log = given.log
         table = self._tables[given]
         log.header.unswept = 0, log.end
@@ -222,8 +231,6 @@ class ViewSet:
             self._context.state.weight += sum(len(page.data) for page in pages) // KIB
             await self._context.spill()
         log.header.unswept = None
-        log.header.has_hidden_values = False
-        self._has_hidden_values = True
 
     async def _replay(self) -> None:
         """Bring tables and plans to the point that the stored results have."""
@@ -378,11 +385,26 @@ class ViewSet:
         self._is_saved = True
         pa.default_memory_pool().release_unused()
 
+    async def _is_rewritten(self, given: LoggedStep) -> bool:
+        """Whether all rows of a small table have changed since its log's last compaction. A
+        snapshot leaves out the rows that change meanwhile, so an erasure's may not have shown."""
+        header = given.log.header
+        table = self._tables[given]
+        is_small = bool(given.source.table) and 0 < table.size <= SMALL_TABLE_ROWS
+        if not is_small or table.end != given.log.end or self._checked_at.get(given) == table.end:
+            return False
+        self._checked_at[given] = table.end
+        if header.rows <= table.size or table.end - header.compacted < table.size:
+            return False
+        return not len(await self.in_thread(table.live, 0, header.compacted))
+
     async def _compact(self, given: LoggedStep) -> None:
         log = given.log
         table = self._tables[given]
         due_rows = SWEPT_PER_CHANGE * (log.end - self._maintained_at.get(given, log.end))
         self._maintained_at[given] = log.end
+        if await self._is_rewritten(given):
+            await self._compact_whole(given)
         while pages := log.outdated(table.saved.sequence, table.size):
             log.compact(pages, await self.in_thread(table.live, pages[0].start, pages[-1].end))
             due_rows -= sum(page.rows for page in pages)
