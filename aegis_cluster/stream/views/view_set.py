@@ -386,17 +386,23 @@ class ViewSet:
         pa.default_memory_pool().release_unused()
 
     async def _is_rewritten(self, given: LoggedStep) -> bool:
-        """Whether all rows of a small table have changed since its log's last compaction. A
-        snapshot leaves out the rows that change meanwhile, so an erasure's may not have shown."""
+        """Whether all rows of a small table have changed since they were loaded or compacted.
+
+        A snapshot leaves out the rows that change meanwhile, so the snapshot of an erasure may have
+        passed unnoticed.
+        """
         header = given.log.header
         table = self._tables[given]
         is_small = bool(given.source.table) and 0 < table.size <= SMALL_TABLE_ROWS
         if not is_small or table.end != given.log.end or self._checked_at.get(given) == table.end:
             return False
         self._checked_at[given] = table.end
-        if header.rows <= table.size or table.end - header.compacted < table.size:
+        if header.rows <= table.size:
             return False
-        return not len(await self.in_thread(table.live, 0, header.compacted))
+        since = header.compacted or next(given.log.pages(0)).end
+        if table.end - since < table.size:
+            return False
+        return not len(await self.in_thread(table.live, 0, since))
 
     async def _compact(self, given: LoggedStep) -> None:
         log = given.log
