@@ -6,7 +6,7 @@ import errno
 
 import pytest
 
-from aegis_cluster.errors import Corruption, NotLeader
+from aegis_cluster.errors import Corruption, NotLeader, StorageFailed
 from aegis_cluster.wire.batch import batch_header
 from aegis_cluster.wire.codes import error_from_reply
 from aegis_cluster.wire.protocol import Api
@@ -39,6 +39,20 @@ def test_a_frame_that_cannot_be_applied_stops_only_its_partition(nodes: int) -> 
     assert client.ask(Api.DELETE_TOPIC, ["bad"]).code == 0
     cluster.tick(40)
     assert not [row for host in cluster.alive for row in host.alive.damaged]
+
+
+def test_a_disk_that_fails_while_a_frame_is_applied_is_not_taken_for_a_damaged_log(monkeypatch):
+    cluster = Cluster(1)
+    log_id = cluster.topic("events", replicas=1).partitions[0].log_id
+    partition = cluster.elect(log_id).partition(log_id)
+
+    def fail(*_):
+        raise StorageFailed("The disk has failed.")
+
+    monkeypatch.setattr(type(partition.applier), "apply", fail)
+    partition.append(data := batch(b"intact"), batch_header(data), b"")
+    cluster.tick(1)
+    assert (partition.replica.damaged, partition.integrity.damage) == (True, None)
 
 
 def test_a_replica_that_the_file_system_refuses_stops_only_itself() -> None:

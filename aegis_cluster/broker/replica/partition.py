@@ -51,6 +51,7 @@ from aegis_cluster.errors import (
     OutcomeUnknown,
     PeerViolation,
     Refused,
+    StorageFailed,
     invariant,
 )
 from aegis_cluster.ids import (
@@ -912,6 +913,9 @@ class Partition:
             self.applier.apply(framed)
         except ScratchDamaged:
             raise  # the log is intact
+        except StorageFailed:  # the same, and the shard stops in this turn
+            self.replica.mark_damaged()
+            return False
         except Exception as error:  # noqa: BLE001 - one bad log must not end the shard
             why = f"its frame {header.index} cannot be applied: {type(error).__name__}: {error}"
             self.integrity.record_corruption(CorruptLog(why, index=header.index))
