@@ -17,7 +17,7 @@ from aegis_cluster.errors import ConfigError
 from aegis_cluster.ids import NodeId, ShardId
 from aegis_cluster.network import zeromq
 from chaos.hostile import greet
-from tests.ports import free_endpoints
+from tests.ports import can_bind, free_endpoints
 from tests.waiting import WAIT_MAX_S, wait_until
 
 if TYPE_CHECKING:
@@ -177,8 +177,9 @@ def talk_once(shard: Shard, context: zmq.Context, address: str) -> None:
     assert message == [b"vote", bytes(100_000)]
     router.send_multipart([origin, b"yes"])
     shard.until("the answer", lambda: shard.replies)
-    router.unbind(address)  # at once; `close` does it later
     router.close()
+    # ZeroMQ closes the listener later, and the shard must not dial it again before that.
+    wait_until(lambda: can_bind(int(address.rpartition(":")[2])), "the port is free")
     shard.until("the end", lambda: False in shard.links)
     assert shard.links == [True, False]
     shard.links.clear()
