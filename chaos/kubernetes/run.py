@@ -186,7 +186,9 @@ class Run:
         kubectl(f"wait --for condition=Complete job/aegis-init-1 --timeout {WAIT_MAX_S}s")
         until("aegis-1", lambda: succeeds("kubectl exec aegis-1 -c node -- true"))
         run(f"cp -a '{_volume('backups')}/aegis' '{_volume('data-aegis-1')}/backups'")
-        _aegis("backup restore /var/lib/aegis/backups --waiting-node")
+        # The command refuses until all other nodes have started.
+        restore = "aegis backup restore /var/lib/aegis/backups --waiting-node"
+        until("the restore", lambda: succeeds(f"kubectl exec aegis-1 -c node -- {restore}"))
         _await_pods(3)
 
     # ---- options
