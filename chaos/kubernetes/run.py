@@ -186,9 +186,7 @@ class Run:
         kubectl(f"wait --for condition=Complete job/aegis-init-1 --timeout {WAIT_MAX_S}s")
         until("aegis-1", lambda: succeeds("kubectl exec aegis-1 -c node -- true"))
         run(f"cp -a '{_volume('backups')}/aegis' '{_volume('data-aegis-1')}/backups'")
-        # The command refuses until all other nodes have started.
-        restore = "aegis backup restore /var/lib/aegis/backups --waiting-node"
-        until("the restore", lambda: succeeds(f"kubectl exec aegis-1 -c node -- {restore}"))
+        until("the restore", _try_to_restore)
         _await_pods(3)
 
     # ---- options
@@ -325,6 +323,16 @@ def _helm(command: str, chart: Path = CHART) -> None:
 
 def _aegis(command: str, given: str = "") -> str:
     return kubectl(f"exec -i aegis-1 -c node -- aegis {command}", given)
+
+
+def _try_to_restore() -> bool:
+    """Return False if another node has not started yet. Any other failure ends the run."""
+    restore = "aegis backup restore /var/lib/aegis/backups --waiting-node"
+    command = f"kubectl exec aegis-1 -c node -- {restore}"
+    done = subprocess.run(command.split(), capture_output=True, text=True)
+    if done.returncode and "All peers must be waiting" not in done.stderr:
+        raise RuntimeError(f"The restore has failed: {done.stderr}")
+    return done.returncode == 0
 
 
 def _get(what: str) -> Any:
