@@ -329,22 +329,28 @@ async def no_topics(*_):
     return []
 
 
-def test_a_view_forgets_old_rows_if_a_snapshot_leaves_out_all_of_them(small_shop, monkeypatch):
+@pytest.mark.parametrize("erases_again", [False, True])
+def test_a_view_forgets_old_rows_if_a_snapshot_leaves_out_all_of_them(small_shop, erases_again):
     """That happens when all rows change while the snapshot reads them."""
     shop = small_shop
     shop.view().start()
     shop.until("it has rows", lambda: "the file contacts.db" in shop.leaks(["mail"]), every_s=1)
     shop.change("UPDATE users SET mail = 'unknown'")
     shop.settle(shop.running_connector)
-    monkeypatch.setattr(connector_edits, "tables_to_keep", no_topics)
-    shop.aegis("cdc erase")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(connector_edits, "tables_to_keep", no_topics)
+        shop.aegis("cdc erase")
     assert [place for place in shop.leaks(["mail"]) if not place.endswith(".duckdb")] == []
 
     def is_overwritten():
         shop.change(f"UPDATE users SET name = '{shop.secret('name')}'")
         return not shop.leaks(["mail"])
 
-    shop.until("DuckDB has used its free blocks again", is_overwritten, every_s=5)
+    if erases_again:
+        shop.aegis("cdc erase")
+        assert shop.leaks(["mail"]) == []
+    else:
+        shop.until("DuckDB has used its free blocks again", is_overwritten, every_s=5)
 
 
 def test_a_deleted_customer_is_erased_on_request(small_shop, monkeypatch):
