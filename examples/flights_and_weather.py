@@ -181,7 +181,7 @@ def work_and_die(place: Path, rest_s: float) -> None:
 async def main(options: argparse.Namespace, place: Path) -> None:
     flights, weather = read(options.flights, options.rows), read(options.weather, 0)
     expected = plainly(flights, weather)
-    if options.shuffle is None:  # the files are not in the order of time, as a live source is
+    if options.shuffle is None:  # unlike a live source, the files are not sorted by time
         flights, weather = sorted(flights, key=event_time), sorted(weather, key=event_time)
     else:
         flights, weather = shuffled(flights, options.shuffle), shuffled(weather, options.shuffle)

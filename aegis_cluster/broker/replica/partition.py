@@ -913,7 +913,7 @@ class Partition:
             self.applier.apply(framed)
         except ScratchDamaged:
             raise  # the log is intact
-        except StorageFailed:  # the same, and the shard stops in this turn
+        except StorageFailed:  # the log is intact, and the shard is about to stop
             self.replica.mark_damaged()
             return False
         except Exception as error:  # noqa: BLE001 - one bad log must not end the shard
