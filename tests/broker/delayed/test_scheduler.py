@@ -133,6 +133,22 @@ def test_a_leader_that_is_replaced_within_a_round_refuses_its_cancels(site):
 
 
 @nodes(3)
+def test_a_scheduler_of_an_earlier_term_removes_no_reservation(site):
+    old, node = site.scheduler, site.leader_of("__later+")
+    while site.scheduler is old or site.leader_of("__later+") is not node:
+        site.leader_of("__later+").step_aside()
+        site.wait(2)
+    log = site.do(lambda engine: engine.cluster.topic("mail", engine.deadline(None))).identity
+    end = old.partition.log.end_offset
+    old._reservations._remove(log, log, [("#may", 1)])
+    site.wait(1)
+    assert old.partition.log.end_offset == end
+    site.scheduler._reservations._remove(log, log, [("#may", 1)])
+    site.wait(1)
+    assert old.partition.log.end_offset == end + 1
+
+
+@nodes(3)
 def test_a_leader_without_a_majority_neither_sends_nor_answers(site):
     site.publish("once", 0.2)
     old, others = site.scheduler, [n for n in site.world.nodes if n != site.leader_of("__later+")]

@@ -47,15 +47,15 @@ def table(name, key="id", *, by=None, schema="public", parents=(), columns=None,
     )
 
 
-def adopt(driver, *tables, connector=POSTGRES):
+def adopt(driver, *tables, connector=POSTGRES, since=0, **more):
     """Give the driver's tasks a catalog, as a worker does."""
-    catalog, task = Catalog(connector, tables), driver._tasks["shop", 0]
+    catalog, task = Catalog(connector, tables, **more), driver._tasks["shop", 0]
     found = Shapes(driver._topology, {"shop": catalog}, {}).tables
     readings = {
         n: TableReadPlan.of(catalog, table) if table else TableReadPlan()
         for n, table in found.items()
     }
-    driver._drive(task.adopt(catalog, readings, 0))
+    driver._drive(task.adopt(catalog, readings, since))
     driver._drive(task.settle())
     driver._collect(task)
 
@@ -70,6 +70,16 @@ def rows_of(app, name="t"):
     shown = {}
     app.table(changes("shop", name)).sink(shown.__setitem__, with_key=True)
     return shown
+
+
+def test_a_table_without_a_view_stays_current_during_an_erasure():
+    app = StreamProcessor(None, "app")
+    shown, driver = rows_of(app), TopologyTestDriver(app)
+    adopt(driver, table("t"))
+    driver.pipe_many("shop", [change("t", "id", {"id": 1, "number": 1}, "insert")])
+    adopt(driver, table("t"), since=1_000, erasure=(1,))
+    driver.pipe_many("shop", [change("t", "id", {"id": 1, "number": 2})])
+    assert shown == {1: {"id": 1, "number": 2}}
 
 
 # ---- parts and keys
