@@ -1,6 +1,7 @@
 """No new task takes the ID of an unfinished one, however old that is."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -8,6 +9,7 @@ from msgspec.structs import replace
 from aegis_cluster import versions
 from aegis_cluster.broker.delayed import reservations, scheduler, task_rows
 from aegis_cluster.broker.delayed.scheduler import Scheduler
+from aegis_cluster.client.subscriptions.replay import DeadLetters
 from aegis_cluster.errors import AegisError
 from aegis_cluster.wire.task_records import Slot
 from tests.engine.test_queue_controls import run, world  # noqa: F401
@@ -107,7 +109,13 @@ def test_a_task_keeps_its_id_after_a_repeated_shipment(world, monkeypatch):
     days_apart(world, wait, fail_first, assert_first_runs_alone)
 
 
-def test_a_task_that_is_published_again_from_its_dead_letter_keeps_its_id(world):
+@pytest.mark.parametrize("placed_by", ["caller", "worker"])
+def test_a_task_that_is_published_again_from_its_dead_letter_keeps_its_id(
+    world, monkeypatch, placed_by
+):
+    if placed_by == "worker":  # as if the caller were killed after its commit
+        monkeypatch.setattr(DeadLetters, "_replace_task", AsyncMock())
+
     async def replay(engine):
         await fail(engine, dead_letter="dead")
         assert await start_after_expiry(engine) == 1
@@ -124,6 +132,42 @@ def test_a_task_that_is_published_again_from_its_dead_letter_keeps_its_id(world)
         await assert_first_runs_alone(engine, dead_letter="dead")
 
     days_apart(world, replay, retry_later, finish)
+
+
+@pytest.mark.parametrize("then", ["work", "cancel"])
+@pytest.mark.parametrize("by", ["retry", "replay"])
+def test_a_task_that_is_published_again_waits_before_a_worker_has_read_it(world, by, then):
+    namings = [{"id": "may"}, {"id": "june"}, {"unique": "july"}, {"delay": "1s"}]
+
+    async def work(engine):
+        await engine.create_topic("jobs", partitions=3)
+        async with keeping(engine, dead_letter="dead") as jobs:
+            tasks = [
+                await engine.enqueue("jobs", number, key=str(number) if number else None, **naming)
+                for number, naming in enumerate(namings)
+            ]
+            for _ in tasks:
+                await (await anext(jobs)).nack(retry=False)
+            for task in tasks:
+                await until_state(task, "failed")
+            await asyncio.sleep(3)
+        await start_after_expiry(engine)
+        ends = await engine.offsets("jobs")
+        assert sum(ends[number].log_start for number in range(3)) == 4
+        if by == "retry":
+            assert [await task.retry() for task in tasks] == [True] * 4
+        else:
+            assert await jobs.replay_dead_letters() == 4
+        assert [(await task.status()).state for task in tasks] == ["waiting"] * 4
+        assert await engine.enqueue("jobs", "again", unique="july") == tasks[2]
+        if then == "cancel":
+            assert [await task.cancel() for task in tasks] == [True] * 4
+        async with working(engine, "jobs", dead_letter="dead"):
+            await asyncio.sleep(5)
+        return [((status := await task.status()).state, status.result) for task in tasks]
+
+    ended = SimulatedCluster(world).run_with_engine(work)
+    assert ended == [("succeeded", n) if then == "work" else ("cancelled", None) for n in range(4)]
 
 
 def test_the_id_of_a_finished_task_expires_while_its_message_is_kept(world):

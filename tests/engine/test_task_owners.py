@@ -10,6 +10,7 @@ from aegis_cluster.client.tasks.functions import summarize
 from aegis_cluster.event import Event, EventStore
 from tests.engine.test_lost_messages import delete_records, run, world  # noqa: F401
 from tests.engine.test_tasks import Gate, until_state, working
+from tests.engine.test_unfinished_work import start_after_expiry
 
 # ruff: noqa: F811
 
@@ -118,6 +119,24 @@ def test_the_next_queue_repeats_nothing_and_keeps_the_failed(run, deletes, names
         assert await bad.retry()
         async with working(engine, "jobs", send, name=names[-1], **options):
             assert await bad.result(timeout=30) == "bad"
+
+    run(work)
+
+
+def test_a_replay_by_the_previous_queue_does_not_move_a_task(run):
+    options = {"max_deliveries": 1, "dead_letter": "dead"}
+
+    async def work(engine):
+        await engine.create_topic("jobs")
+        async with working(engine, "jobs", send, name="old", **options):
+            bad = await engine.enqueue("jobs", "bad", id="may")
+            await asyncio.sleep(3)
+        async with working(engine, "jobs", send, name="new", **options):
+            await (await engine.enqueue("jobs", "other")).result(timeout=30)
+        await queue(engine, "old").purge()
+        assert await start_after_expiry(engine) == 2
+        assert await queue(engine, "old").replay_dead_letters() == 1
+        assert (await bad.status()).state == "failed"
 
     run(work)
 

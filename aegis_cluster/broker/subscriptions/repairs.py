@@ -31,7 +31,7 @@ from aegis_cluster.ids import LogId, ProducerId
 from aegis_cluster.security.acl.model import Kind, Operation, Permission
 from aegis_cluster.wire.messages import subscription_admin
 from aegis_cluster.wire.messages.subscription_admin import FreshLetters, Replayed
-from aegis_cluster.wire.messages.tasks import Resolved, State, key_at
+from aegis_cluster.wire.messages.tasks import Resolved, State, key_at, key_named
 
 if TYPE_CHECKING:
     from aegis_cluster.broker.network.exchange import Exchange
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from aegis_cluster.broker.subscriptions.tasks.store import RowStore
     from aegis_cluster.security.acl.authorizer import Authorizer
     from aegis_cluster.wire.messages.subscriptions import SubscriptionRequest
-    from aegis_cluster.wire.messages.tasks import Position, ResolveTask
+    from aegis_cluster.wire.messages.tasks import Position, Republished, ResolveTask
 
     Step = Callable[[LiveSubscription, Lookup | None], None]
 
@@ -233,16 +233,32 @@ class FailedMessageRequests:
 
         self._with_records(exchange, live, [position], decide)
 
+    def place_task(self, exchange: Exchange, live: LiveSubscription, new: Republished) -> None:
+        """Lead a task's name to its new message. Replies `Resolved`."""
+
+        def decide(live: LiveSubscription, lookup: Lookup | None) -> None:
+            if live.manager is None or lookup is None:
+                raise NotReady("The states of the tasks have moved.")
+            machine = live.manager.machine(live.deliveries, lookup)
+            machine.place((new.position.log, new.position.offset), new.name)
+            live.coordinator.apply_effects(live.manager, machine.effects)
+            live.answer(exchange, Resolved(has_letter=False))
+
+        self._with_records(exchange, live, [new.name], decide)
+
     def _with_records(
         self,
         exchange: Exchange,
         live: LiveSubscription,
-        positions: Iterable[Position],
+        tasks: Iterable[Position | str],
         then: Step,
     ) -> None:
-        """Call `then` with the records of the tasks at these positions, if the queue has tasks."""
+        """Call `then` with the records at these positions or names, if the queue has tasks."""
         manager = live.manager
-        keys = list(dict.fromkeys(key_at(*position) for position in positions))
+        keys = [
+            key_named(task) if isinstance(task, str) else key_at(*task)
+            for task in dict.fromkeys(tasks)
+        ]
         if manager is None or not keys:
             then(live, None)
             return

@@ -38,7 +38,7 @@ from aegis_cluster.wire.messages.subscription_admin import (
     WrittenLetter,
 )
 from aegis_cluster.wire.messages.subscriptions import StartOffset
-from aegis_cluster.wire.messages.tasks import ResolveTask, key_at
+from aegis_cluster.wire.messages.tasks import Republished, ResolveTask, key_at
 from aegis_cluster.wire.partitioner import key_hash
 from aegis_cluster.wire.payload import TASK_HEADER, without_wrong_headers
 from aegis_cluster.wire.task_header import ExecutionOptions, TaskHeader, header_in, key_digest
@@ -541,17 +541,33 @@ class DeadLetters:
             return [row for offset, row in rows.items() if offset in granted]
 
         partitions = {partition for partition, _ in rows.values()}
-        await transact(self._calls, "replay", info, partitions, settle, self._deadline_of())
-        for stored, header in zip(page.letters, headers, strict=True):
-            if stored.record.offset in granted and header is not None and not header.terms.name:
-                await self._end_replaced(info, stored)
+        written = await transact(
+            self._calls, "replay", info, partitions, settle, self._deadline_of()
+        )
+        published = [
+            (stored, header)
+            for stored, header in zip(page.letters, headers, strict=True)
+            if stored.record.offset in granted
+        ]
+        has_tasks = any(headers) and await self._keeps_task_states()
+        info = await self._cluster.topic(info.name, self._deadline_of())  # it may have grown
+        for (stored, header), at in zip(published, written, strict=True):
+            if header is not None and not header.terms.name:
+                await self._replace_task(info, stored, None)
+            elif header is not None and has_tasks:
+                position = StartOffset(info.partitions[at.partition].log_id, at.base_offset)
+                await self._replace_task(info, stored, Republished(header.terms.name, position))
         return len(granted)
 
-    async def _end_replaced(self, info: TopicInfo, stored: _StoredLetter) -> None:
-        """Dismiss a failed task that runs again under another ID."""
+    async def _replace_task(
+        self, info: TopicInfo, stored: _StoredLetter, new: Republished | None
+    ) -> None:
+        """Lead a failed task's name to its new message. A task without a name runs under another
+        ID, so it is dismissed."""
         position = stored.task_position
         if position is not None and any(at.log_id == position.log for at in info.partitions):
-            fields = (position, stored.letter.delivery_count, True, True, None, b"", 0)
+            ends = new is None
+            fields = (position, stored.letter.delivery_count, ends, ends, None, b"", 0, "", new)
             tasks = TaskClient(self._cluster, info)
             await tasks.ask(ResolveTask, *fields, deadline=self._deadline_of())
 

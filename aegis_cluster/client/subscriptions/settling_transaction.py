@@ -15,6 +15,7 @@ from aegis_cluster.ids import TopicPartition
 from aegis_cluster.limits import DEAD_LETTER_ID_NAME_CHARS
 
 if TYPE_CHECKING:
+    from aegis_cluster.client.publish.outcome import BatchLocation
     from aegis_cluster.client.subscriptions.calls import SubscriptionCalls
     from aegis_cluster.wire.batch import Row
     from aegis_cluster.wire.descriptions import TopicInfo
@@ -37,9 +38,9 @@ async def transact(
     partitions: Iterable[int],
     settle: Callable[[ProducerIdAndEpoch], Awaitable[Sequence[tuple[int, Row]]]],
     deadline: float,
-) -> None:
-    """Take over a transactional id, and write to some of these partitions of a topic. After an
-    error the transaction is aborted, at once or by its timeout.
+) -> list[BatchLocation]:
+    """Take over a transactional id, write to some of these partitions of a topic, and return where
+    each row is. After an error the transaction is aborted, at once or by its timeout.
 
     settle: adds the change of the subscription, and returns the rows with their partitions. A row
         with a key goes to the partition that the key has by then.
@@ -59,7 +60,9 @@ async def transact(
 
     try:
         rows = await settle(identity)
-        await _write(calls, InTransaction(name, *identity, join, {}), info, rows, deadline)
+        written = await _write(
+            calls, InTransaction(name, *identity, join, {}), info, rows, deadline
+        )
     except AegisError:
         with suppress(AegisError):  # otherwise the next writer or the timeout ends it
             until = cluster.now() + ABORT_S
@@ -70,6 +73,7 @@ async def transact(
     )
     if rows and not outcome.committed:
         raise TransactionAborted(f"The transaction {name} was aborted: {outcome.reason}")
+    return written
 
 
 async def _write(
@@ -78,16 +82,14 @@ async def _write(
     info: TopicInfo,
     rows: Sequence[tuple[int, Row]],
     deadline: float,
-) -> None:
+) -> list[BatchLocation]:
     accumulator = Accumulator(calls.cluster, ProducerOptions(), txn=txn)
     try:
         await accumulator.sender.start(deadline)
         routed = [(partition if row[1] is None else None, row) for partition, row in rows]
-        stored = {
-            (await accumulator.add(info, partition, row, deadline))[0]: None
-            for partition, row in routed
-        }
+        added = [await accumulator.add(info, partition, row, deadline) for partition, row in routed]
         accumulator.close_batches()
-        await asyncio.gather(*(batch.waiter(0) for batch in stored))
+        batches = await asyncio.gather(*(batch.waiter(0) for batch, _ in added))
+        return [batch.of_record(index) for batch, (_, index) in zip(batches, added, strict=True)]
     finally:
         await accumulator.close()

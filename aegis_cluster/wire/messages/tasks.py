@@ -350,6 +350,13 @@ class Resolved(Message):
     is_done: bool = True
 
 
+class Republished(Message):
+    """The new message of a named task, made from its dead letter."""
+
+    name: Annotated[Name, Meta(min_length=1)]
+    position: StartOffset
+
+
 class ResolveTask(TaskRequest[Resolved]):
     """Retry or dismiss a task, if it has failed after so many attempts.
 
@@ -357,6 +364,8 @@ class ResolveTask(TaskRequest[Resolved]):
     session: identifies the request, so that a repeat is recognised.
     key_hash, digest, options: the hash and digest of its message's key, and its packed priority and
     `max_deliveries`.
+    republished: only note where the task is now. Nodes of release 0.7 reply `has_letter`, and note
+        it when a worker reports the message.
     """
 
     api = Api.TASK_RESOLVE
@@ -368,6 +377,7 @@ class ResolveTask(TaskRequest[Resolved]):
     digest: KeyDigest
     options: TaskOptions
     session: ShortText = ""
+    republished: Republished | None = None
 
 
 class Candidates(Message):

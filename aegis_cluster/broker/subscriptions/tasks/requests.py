@@ -366,7 +366,11 @@ class TaskRequests:
                 f"The queue in which this task of {request.topic} has failed was deleted. Enqueue"
                 " the task again."
             )
-        self._subscriptions.repairs.resolve_task(exchange, queue, request)
+        if (new := request.republished) is None:
+            self._subscriptions.repairs.resolve_task(exchange, queue, request)
+        else:
+            self.check_keys(request, [messages.key_at(*new.position)])
+            self._subscriptions.repairs.place_task(exchange, queue, new)
 
     def _log_start(self, exchange: Exchange, request: messages.AskLogStart) -> None:
         exchange.reply(messages.LogStart(offset=self._env.leader(request.log).log_start_offset))
