@@ -7,7 +7,6 @@ import itertools
 
 from aegis_cluster.basics.concurrency import backoff
 from aegis_cluster.broker.groups.forgetting import DeletedTopicCleaner
-from aegis_cluster.broker.maintenance.compaction import Compaction
 from aegis_cluster.broker.maintenance.retention import Retention
 from aegis_cluster.broker.replica.settled import CleanPoint
 from aegis_cluster.broker.subscriptions import holds
@@ -20,6 +19,7 @@ from aegis_cluster.client.subscriptions.session import SubscriptionSession
 from aegis_cluster.errors import Unavailable
 from aegis_cluster.kafka.leaders import LeaderCache
 from aegis_cluster.storage import store
+from aegis_cluster.storage.compaction import segments
 from aegis_cluster.storage.files.manifest import write_manifest
 from aegis_cluster.storage.files.reserve import SpaceReserve
 from aegis_cluster.storage.files.shard_disk import ShardDisk
@@ -81,7 +81,9 @@ def tombstones_never_expire(patch):
 
 
 def a_compacted_topic_grows_with_every_write(patch):
-    patch.setattr(Compaction, "_shrinking", lambda *_: None)
+    """Every frame stays, without its records, and so does every segment."""
+    patch.setattr(segments._Rewriting, "_may_go", lambda *_: False)
+    patch.setattr(segments._Rewriting, "_joins", lambda *_: False)
 
 
 def the_files_of_deleted_topics_stay(patch):
