@@ -30,6 +30,7 @@ from aegis_cluster.client import reporter
 from aegis_cluster.client.read.fetcher import Fetcher
 from aegis_cluster.client.read.scan import scan
 from aegis_cluster.event import ERASED, AggregateRoot, Event, EventStore, SubjectKeys
+from aegis_cluster.host import system
 from aegis_cluster.stream import StreamProcessor, TableSink, changes
 from aegis_cluster.testing import world
 from aegis_cluster.testing.knobs import patched
@@ -69,10 +70,14 @@ class Paced:
 
     async def read(self):
         batch = await super().read()
-        if not batch.changes:
+        if not (batch.changes or self._has_unread_events()):
             select.select([], [], [], 0.005)
             await asyncio.sleep(0.2)
         return batch
+
+    def _has_unread_events(self):
+        """MySQL's heartbeats pile up in real time, and each of them ends a read."""
+        return isinstance(self, MySQLSource) and system.is_readable(self._database._dump._sock)
 
 
 class ServerShop:
