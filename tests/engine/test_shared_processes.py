@@ -53,6 +53,7 @@ def next_step(server):
 
 
 @pytest.mark.release
+@pytest.mark.timeout(3_600)  # each of its waits has a limit of its own
 def test_every_acknowledged_message_is_there_once_and_in_order(tmp_path):
     run, found = asyncio.run(trial(tmp_path, 100))
     assert run.messages["writer"]
