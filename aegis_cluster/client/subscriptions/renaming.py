@@ -160,6 +160,10 @@ async def take_over(cluster: ClusterClient, declared: DeclaredQueue, deadline: f
             declared.name, deadline, creates=False, handler=handler, is_new=True
         )
         if holder not in ("", declared.name):
+            with suppress(Forbidden):
+                calls = SubscriptionCalls(cluster, declared.topic, holder)
+                if await look_up(calls, deadline) is None:
+                    raise ConfigError(_needs_newer_nodes(declared, holder), key="name")
             raise second_queue_error(declared.topic, declared.name, holder)
     return succession
 
@@ -375,6 +379,13 @@ def second_queue_error(topic: str, name: str, holder: str) -> ConfigError:
         f" run `aegis queue delete {topic} {holder}`; {name} then continues where {holder}"
         " stopped.",
         key="observer",
+    )
+
+
+def _needs_newer_nodes(declared: DeclaredQueue, deleted: str) -> str:
+    return (
+        f"The tasks of {declared.topic} belonged to the deleted queue {deleted}. Nodes of release"
+        f" 0.7 cannot let {declared.name} continue where it stopped, so upgrade the nodes first."
     )
 
 

@@ -10,6 +10,7 @@ import math
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from aegis_cluster.client.subscriptions.renaming import (
@@ -131,9 +132,10 @@ class TaskTableBinder:
         holder = self._rightful
         if holder == calls.name:
             tasks = TaskClient(cluster, await cluster.topic(calls.topic, deadline))
-            holder = await tasks.bind(
-                calls.name, deadline, creates=has_seen_tasks, handler=calls.handler, is_new=True
-            )
+            bind = partial(tasks.bind, calls.name, deadline, handler=calls.handler)
+            holder = await bind(creates=has_seen_tasks, is_new=True)
+            if has_seen_tasks and not holder:  # release 0.7 gives a new queue no unowned table
+                holder = await bind(creates=True)
         if has_seen_tasks and holder != calls.name:
             raise second_queue_error(calls.topic, calls.name, holder)
         self._again_at = cluster.now() + ASK_AGAIN_S
