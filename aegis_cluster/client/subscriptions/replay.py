@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import structs
 
+from aegis_cluster.basics.concurrency.tasks import map_concurrently
 from aegis_cluster.basics.topic_roles import HIDDEN_TOPIC
 from aegis_cluster.client.message import ReceivedMessage, from_ms, from_record
 from aegis_cluster.client.publish.partitioners import with_partitioner
@@ -551,12 +552,14 @@ class DeadLetters:
         ]
         has_tasks = any(headers) and await self._keeps_task_states()
         info = await self._cluster.topic(info.name, self._deadline_of())  # it may have grown
+        replaced: list[tuple[_StoredLetter, Republished | None]] = []
         for (stored, header), at in zip(published, written, strict=True):
             if header is not None and not header.terms.name:
-                await self._replace_task(info, stored, None)
+                replaced.append((stored, None))
             elif header is not None and has_tasks:
                 position = StartOffset(info.partitions[at.partition].log_id, at.base_offset)
-                await self._replace_task(info, stored, Republished(header.terms.name, position))
+                replaced.append((stored, Republished(header.terms.name, position)))
+        await map_concurrently(lambda task: self._replace_task(info, *task), replaced)
         return len(granted)
 
     async def _replace_task(
